@@ -199,6 +199,7 @@ conversions! { error:
         JoinError::NotPermitted(_) => FailureKind::NotPermitted,
         JoinError::Unsuitable(_) => FailureKind::Configuration,
         JoinError::Temporary(_) => FailureKind::Temporary,
+        JoinError::Undecided(_) => FailureKind::Decision,
     };
     crate::catalog::slot::SlotError => FailureKind::of_sqlstate(error.sqlstate());
     crate::store::steps::StepError => FailureKind::of_sqlstate(error.sqlstate());

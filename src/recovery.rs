@@ -65,7 +65,7 @@ mod table_gaps;
 pub(crate) use decision::{SlotHandling, Work};
 pub(crate) use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};
 pub(crate) use plan::RecoveryPlan;
-pub(crate) use replaced::ReplacedTables;
+pub(crate) use replaced::WaitingTables;
 pub(crate) use rows::TableRowSelection;
 
 /// The name of the connection that reads the tables, in `pg_stat_activity`.

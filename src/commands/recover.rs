@@ -49,7 +49,8 @@ pub struct RecoverArgs {
     /// Skip rows that have the published mark (columns.published_at); use this only if nothing but a relay sets it
     #[arg(long)]
     pub unmarked_only: bool,
-    /// Skip the rows from before the slot that look unpublished only because they were updated
+    /// Skip the rows from before the slot that look unpublished only because they were updated, and the older rows of a
+    /// table that was added to the publication by hand
     #[arg(long, conflicts_with = "all_rows")]
     pub skip_earlier: bool,
     /// How to handle rows at risk that the row filter now excludes, but that may have matched it before an UPDATE
@@ -127,7 +128,7 @@ impl RecoveryCommand {
             added_entries::accept_unless_streaming(&session, session.server_version(), outbox, Acceptor::Command)
                 .await?;
         }
-        if self.join_replacements(&session, outbox, console).await? {
+        if self.join_waiting_tables(&session, outbox, console).await? {
             return Ok(());
         }
         if self.kind.is_backfill() {

@@ -42,6 +42,8 @@ pub enum TableOrigin {
     Named { since: i64 },
     /// Another relay may have served the table.
     Older,
+    /// The table was a partition, so its rows belong to its former parent.
+    Detached,
     /// The table has the name of the earlier table with this OID, and may hold a restored history.
     Replaces(u32),
 }

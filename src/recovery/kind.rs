@@ -62,6 +62,10 @@ impl<'a> RecoveryKind<'a> {
         matches!(self, RecoveryKind::Operator(choices) if choices.after_pg_upgrade)
     }
 
+    pub(super) fn skips_earlier_rows(self) -> bool {
+        matches!(self, RecoveryKind::Operator(choices) if choices.skip_earlier)
+    }
+
     pub(super) fn skips_marked_rows(self) -> bool {
         match self {
             RecoveryKind::Operator(choices) => choices.unmarked_only,

@@ -1,10 +1,11 @@
-//! Lets a recovery handle a table that was recreated or partitioned, which the publication then lacks.
+//! Lets a recovery handle a table that the publication lacks, because it was recreated, partitioned or added with older
+//! rows.
 
 use super::{OperatorChoices, Recovery, RecoveryKind};
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::setup_plan::{SetupObjectKind, SetupStep, filter_clause, lock_briefly};
 use crate::catalog::{self, Inspection, PublishedTable};
-use crate::config::{Outbox, Table, TableOrigin, TableState};
+use crate::config::{ListedTable, Outbox, Table, TableOrigin, TableState};
 use crate::failure::Fallible;
 use crate::names::quote_ident;
 use crate::operations::slot_admin::inspect;
@@ -12,26 +13,29 @@ use crate::operations::{outbox, shards};
 use crate::postgres::Client;
 use crate::store::table_list::{RowRange, Watches};
 use crate::store::{shard_layout, steps};
-use crate::table::joining;
+use crate::table::joining::{self, OlderRows};
 
-/// The recreated tables of a shared slot. They join with their rows, while the other tables continue.
-pub(crate) struct ReplacedTables {
+/// The tables of a shared slot that wait for an operator, because they were recreated or have older rows. They join with
+/// their rows, while the other tables continue.
+pub(crate) struct WaitingTables {
     tables: Vec<Table>,
     wanted: RowRange,
     is_slot_free: bool,
 }
 
-impl ReplacedTables {
+impl WaitingTables {
     /// Returns `None` if there are no such tables, their rows are not wanted, or the slot needs a recovery first.
     pub(crate) async fn find(
         client: &Client,
         outbox: &Outbox,
         kind: RecoveryKind<'_>,
-    ) -> Fallible<Option<ReplacedTables>> {
-        let RecoveryKind::Operator(OperatorChoices { all_rows: true, unmarked_only, .. }) = kind else {
-            return Ok(None);
+    ) -> Fallible<Option<WaitingTables>> {
+        let is_replaced = |table: &ListedTable| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_)));
+        let tables = match kind {
+            RecoveryKind::Operator(OperatorChoices { all_rows: true, .. }) => outbox.tables_where(is_replaced),
+            RecoveryKind::Backfill => with_older_rows(client, outbox).await?,
+            _ => Vec::new(),
         };
-        let tables = outbox.tables_where(|table| matches!(table.state, TableState::Waiting(TableOrigin::Replaces(_))));
         if tables.is_empty() {
             return Ok(None);
         }
@@ -39,8 +43,8 @@ impl ReplacedTables {
         if !matches!(database.verdict(outbox, None), ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. }) {
             return Ok(None);
         }
-        let wanted = if unmarked_only { RowRange::Unmarked } else { RowRange::All };
-        Ok(Some(ReplacedTables { tables, wanted, is_slot_free: database.slot_holder().is_none() }))
+        let wanted = if kind.skips_marked_rows() { RowRange::Unmarked } else { RowRange::All };
+        Ok(Some(WaitingTables { tables, wanted, is_slot_free: database.slot_holder().is_none() }))
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -65,10 +69,21 @@ impl ReplacedTables {
         }
         let mut rows = 0;
         for table in &self.tables {
-            rows += joining::join(client, table, self.wanted).await?.unwrap_or_default().rows;
+            rows += joining::join(client, table, self.wanted, OlderRows::NeedDecision).await?.unwrap_or_default();
         }
         Ok(rows)
     }
+}
+
+async fn with_older_rows(client: &Client, outbox: &Outbox) -> Fallible<Vec<Table>> {
+    let mut tables = Vec::new();
+    for table in outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_))) {
+        let is_older = table.listed.state == TableState::Waiting(TableOrigin::Older);
+        if is_older || joining::has_undecided_rows(client, &table, &outbox::find_table(client, &table).await?).await? {
+            tables.push(table);
+        }
+    }
+    Ok(tables)
 }
 
 impl Recovery<'_> {

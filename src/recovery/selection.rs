@@ -119,7 +119,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
             wanted.push(not(&format!("{} IS NOT NULL AND {} < ({last_settled})", mark.value, order.name)));
         }
         is_earlier = given.is_earlier.map(str::to_owned);
-        if matches!(kind, RecoveryKind::Operator(choices) if choices.skip_earlier) {
+        if kind.skips_earlier_rows() {
             allowed.extend(is_earlier.take().as_deref().map(not));
         }
         if finds_successors(given) {

@@ -158,8 +158,16 @@ impl Recovery<'_> {
         if !matches!(range, RowRange::All | RowRange::AtRisk(_)) {
             let conditions = range.conditions(&rows.table, &rows.facts, &rows.mapping);
             let (_, omits_unpublished_rows) = conditions.has_rows(&self.control, &rows.facts).await?;
+            if omits_unpublished_rows && !self.kind.skips_earlier_rows() {
+                return Err(Failure::new(
+                    FailureKind::Decision,
+                    "walpost cannot tell whether another relay has published the older rows",
+                    "to publish them, run `walpost recover --all-rows --unmarked-only`; to leave them, run `walpost \
+                     recover --skip-earlier`",
+                ));
+            }
             if omits_unpublished_rows {
-                tracing::warn!("{}", table_list::leave_rows(&self.control, &rows.table, &rows.facts).await?);
+                table_list::leave_rows(&self.control, &rows.table, &rows.facts).await?;
             }
         }
         let parked = tokio::select! {

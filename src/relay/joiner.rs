@@ -14,12 +14,14 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::Connector;
 use crate::status::State;
 use crate::store::table_list::{RowRange, some_of};
-use crate::table::joining::{self, JoinError, Joined};
+use crate::table::joining::{self, JoinError, OlderRows};
 use crate::units::counted;
 
 const APPLICATION_NAME: &str = "walpost tables";
 /// The pause after a failure grows by the first value each time, up to the second.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Each attempt reads the whole table, and the operator's command lets it join without waiting for the next one.
+const UNDECIDED_RETRY_AFTER: Duration = Duration::from_secs(600);
 /// The first attempts may find a table in the middle of its migration, so their failures are not reported.
 const QUIET_ATTEMPTS: u32 = 3;
 
@@ -57,20 +59,22 @@ impl JoinAttempts {
                 None => connector.sql(APPLICATION_NAME).await,
             };
             let result = match session.insert(connected) {
-                Ok(session) => joining::join(session, &outbox.for_table(table), rows).await,
+                Ok(session) => joining::join(session, &outbox.for_table(table), rows, OlderRows::of(origin)).await,
                 Err(error) => Err(JoinError::temporary(error.text())),
             };
             let attempts = self.0.remove(&table.oid).map_or(0, |failure| failure.attempts) + 1;
             match result {
                 Ok(None) => {}
-                Ok(Some(Joined { rows, left })) => {
+                Ok(Some(rows)) => {
                     let name = some_of(&[table.name.to_string()]);
                     tracing::info!("table {name} has joined the publication with {}", counted(rows, "existing row"));
-                    left.iter().for_each(|warning| tracing::warn!("{warning}"));
                 }
                 Err(error) => {
-                    let retry_at = Instant::now() + (RETRY_AFTER.0 * attempts).min(RETRY_AFTER.1);
-                    self.0.insert(table.oid, Failure { error, attempts, retry_at });
+                    let pause = match error {
+                        JoinError::Undecided(_) => UNDECIDED_RETRY_AFTER,
+                        _ => (RETRY_AFTER.0 * attempts).min(RETRY_AFTER.1),
+                    };
+                    self.0.insert(table.oid, Failure { error, attempts, retry_at: Instant::now() + pause });
                 }
             }
         }
@@ -83,7 +87,8 @@ impl JoinAttempts {
                 return None;
             }
             let Failure { error, attempts, .. } = self.0.get(&table.oid)?;
-            (is_final || *attempts > QUIET_ATTEMPTS || matches!(error, JoinError::NotPermitted(_))).then_some(error)
+            let needs_operator = matches!(error, JoinError::NotPermitted(_) | JoinError::Undecided(_));
+            (is_final || *attempts > QUIET_ATTEMPTS || needs_operator).then_some(error)
         };
         let names = |wanted: &dyn Fn(&ListedTable) -> bool| {
             let names: Vec<String> =

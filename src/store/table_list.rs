@@ -237,17 +237,13 @@ pub(crate) async fn follow(
     Ok(false)
 }
 
-/// Records that a table is served without some of its existing rows, and returns the warning.
-pub(crate) async fn leave_rows(
-    client: &Client,
-    settings: &Settings,
-    table: &TableFacts,
-) -> Result<Diagnosis, QueryError> {
+/// Records that a table is served without some of its existing rows, which a backfill can still publish.
+pub(crate) async fn leave_rows(client: &Client, settings: &Settings, table: &TableFacts) -> Result<(), QueryError> {
     pre_slot_rows::note(client, &settings.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
     query::write(client, WHAT)
         .execute(statement!(table_list, add_undecided), &[&settings.postgres.outbox_name(), &table.oid])
         .await?;
-    Ok(left_rows(&table.sql()))
+    Ok(())
 }
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.

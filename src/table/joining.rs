@@ -47,7 +47,7 @@ impl RowRange {
             _ if settings.is_development => Some(RowRange::Unmarked),
             TableOrigin::New { absent_at } => Some(RowRange::Since(absent_at)),
             TableOrigin::Named { since } => Some(RowRange::WrittenSince(since)),
-            TableOrigin::Older => Some(RowRange::None),
+            TableOrigin::Older | TableOrigin::Detached => Some(RowRange::None),
             TableOrigin::Replaces(_) => None,
         }
     }
@@ -91,6 +91,35 @@ impl RowRange {
             },
         }
     }
+}
+
+/// What happens if a table has unpublished rows outside its [`RowRange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OlderRows {
+    /// The table does not join, because its later rows would overtake them.
+    NeedDecision,
+    /// They are left, because an operator has accepted that, or because they were published from another table.
+    Leave,
+}
+
+impl OlderRows {
+    pub(crate) fn of(origin: TableOrigin) -> OlderRows {
+        if origin == TableOrigin::Detached { OlderRows::Leave } else { OlderRows::NeedDecision }
+    }
+}
+
+/// Returns whether a waiting table has unpublished rows that it would not bring. This reads the whole table.
+pub(crate) async fn has_undecided_rows(client: &Client, table: &Table, facts: &TableFacts) -> Result<bool, QueryError> {
+    let TableState::Waiting(origin) = table.listed.state else { return Ok(false) };
+    let (Some(rows), Ok(mapping)) = (RowRange::of(origin, table), columns::mapping(table, facts)) else {
+        return Ok(false);
+    };
+    if OlderRows::of(origin) == OlderRows::Leave {
+        return Ok(false);
+    }
+    let rows = rows.widened(client, table, facts, &mapping).await?;
+    let (_, has_left) = rows.conditions(table, facts, &mapping).has_rows(client, facts).await?;
+    Ok(has_left)
 }
 
 /// The SQL form of [`RowRange`]. An unpublished row that is not wanted needs a decision.
@@ -143,6 +172,8 @@ pub enum JoinError {
     Unsuitable(Diagnosis),
     #[error("{0}")]
     Temporary(Diagnosis),
+    #[error("{0}")]
+    Undecided(Diagnosis),
 }
 
 impl JoinError {
@@ -153,8 +184,19 @@ impl JoinError {
         ))
     }
 
+    pub fn undecided() -> JoinError {
+        JoinError::Undecided(Diagnosis::new(
+            "walpost cannot tell whether another relay has published the older rows",
+            "to publish them, run `walpost backfill --where-unpublished`; to leave them, run `walpost setup \
+             --accept-gap`. Run either as the owner of the table, while the relay keeps running",
+        ))
+    }
+
     pub fn diagnosis(&self) -> &Diagnosis {
-        let (JoinError::NotPermitted(why) | JoinError::Unsuitable(why) | JoinError::Temporary(why)) = self;
+        let (JoinError::NotPermitted(why)
+        | JoinError::Unsuitable(why)
+        | JoinError::Temporary(why)
+        | JoinError::Undecided(why)) = self;
         why
     }
 }
@@ -168,17 +210,14 @@ impl From<QueryError> for JoinError {
     }
 }
 
-/// What a table has brought.
-#[derive(Debug, Default)]
-pub(crate) struct Joined {
-    pub rows: u64,
-    /// The warning about the rows that it has left.
-    pub left: Option<Diagnosis>,
-}
-
-/// Lets a table join. Returns `None` if it has already joined or was dropped. The client must not be in a
-/// transaction.
-pub(crate) async fn join(client: &Client, table: &Table, rows: RowRange) -> Result<Option<Joined>, JoinError> {
+/// Lets a table join, and returns the number of rows that it has brought. Returns `None` if it has already joined or
+/// was dropped. The client must not be in a transaction.
+pub(crate) async fn join(
+    client: &Client,
+    table: &Table,
+    rows: RowRange,
+    older_rows: OlderRows,
+) -> Result<Option<u64>, JoinError> {
     let version = catalog::server_version(client).await?;
     let Some(inspected) = still_waiting(client, version, table).await? else { return Ok(None) };
     check(client, version, &inspected).await?;
@@ -195,14 +234,14 @@ pub(crate) async fn join(client: &Client, table: &Table, rows: RowRange) -> Resu
     }
     let mapping = check(client, version, &inspected).await?;
     let rows = rows.widened(client, table, &inspected.facts, &mapping).await?;
-    let joined =
-        Joining { client, version, table, facts: &inspected.facts, mapping, copied: None }.run(rows, &first).await?;
+    let joining = Joining { client, version, table, facts: &inspected.facts, mapping, older_rows, copied: None };
+    let copied = joining.run(rows, &first).await?;
     session.commit(transaction).await?;
-    if joined.rows > 0 {
+    if copied > 0 {
         // If this fails, the next table deletes the copies.
         let _ = session.batch("DELETE FROM walpost.joining_rows").await;
     }
-    Ok(Some(joined))
+    Ok(Some(copied))
 }
 
 async fn still_waiting(client: &Client, version: u32, table: &Table) -> Result<Option<InspectedTable>, QueryError> {
@@ -280,12 +319,13 @@ struct Joining<'a> {
     table: &'a Table,
     facts: &'a TableFacts,
     mapping: Mapping,
+    older_rows: OlderRows,
     /// The number of copied rows, once [`CARRIER`] is in the publication.
     copied: Option<u64>,
 }
 
 impl Joining<'_> {
-    async fn run(mut self, rows: RowRange, first: &TableFacts) -> Result<Joined, JoinError> {
+    async fn run(mut self, rows: RowRange, first: &TableFacts) -> Result<u64, JoinError> {
         let Joining { client, version, table, facts, .. } = self;
         let (name, slot) = (facts.sql(), &table.postgres.slot);
         self.remove_predecessor().await?;
@@ -325,8 +365,9 @@ impl Joining<'_> {
         ];
         let began = Instant::now();
         let mut has_left = self.copy(&conditions, &words).await?;
-        // Writers must not wait for a long scan that could only spare the operator a warning.
+        // Writers must not wait for a long scan that could only spare the operator a decision.
         has_left |= rows == RowRange::None && began.elapsed() > WRITERS_END_WITHIN;
+        self.require_decision(has_left)?;
 
         query::to(client, "lock", &name).batch(&lock_briefly(&name, "SHARE")).await?;
         conditions.is_unpublished += &format!(" AND {is_recent}");
@@ -364,8 +405,14 @@ impl Joining<'_> {
         if !Watches::read(client, table).await?.expect(&table.outbox) {
             return Err(JoinError::temporary("the relay has other settings, and does not know the table"));
         }
-        let left = if has_left { Some(table_list::leave_rows(client, table, facts).await?) } else { None };
-        Ok(Joined { rows: self.copied.unwrap_or(0), left })
+        if has_left {
+            table_list::leave_rows(client, table, facts).await?;
+        }
+        Ok(self.copied.unwrap_or(0))
+    }
+
+    fn require_decision(&self, has_left: bool) -> Result<(), JoinError> {
+        if has_left && self.older_rows == OlderRows::NeedDecision { Err(JoinError::undecided()) } else { Ok(()) }
     }
 
     async fn alter(&self, action: &str) -> Result<(), QueryError> {
@@ -373,9 +420,10 @@ impl Joining<'_> {
         query::to(self.client, "change", "the publication").batch(&statement).await
     }
 
-    /// Copies the wanted rows, and returns whether there are others that need a decision.
-    async fn copy(&mut self, conditions: &RowConditions, words: &[(&str, &str)]) -> Result<bool, QueryError> {
+    /// Copies the wanted rows, and returns whether it has left other unpublished rows.
+    async fn copy(&mut self, conditions: &RowConditions, words: &[(&str, &str)]) -> Result<bool, JoinError> {
         let (has_wanted, has_left) = conditions.has_rows(self.client, self.facts).await?;
+        self.require_decision(has_left)?;
         if has_wanted {
             let carrier = query::write(self.client, "walpost.joining_rows");
             if self.copied.is_none() {

@@ -7,7 +7,7 @@ use crate::operations::connect;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::joiner::JoinAttempts;
 use crate::store::{definition, table_list};
-use crate::table::joining;
+use crate::table::joining::{self, JoinError};
 use crate::units::counted;
 
 /// Returns one table of each entry, apart from the table that is checked together with the slot.
@@ -53,18 +53,20 @@ pub(super) async fn checks(session: &SqlSession, outbox: &Outbox) -> Result<Vec<
     if let Some((_, problem)) = JoinAttempts::default().problem(outbox, true) {
         checks.push(CheckResult::of(CheckSeverity::Fail, "table.exists", WHY, problem));
     }
-    let waiting = list.tables().iter().filter(|it| {
-        matches!(
-            it.state,
-            TableState::Waiting(TableOrigin::New { .. } | TableOrigin::Named { .. } | TableOrigin::Older)
-        )
-    });
+    let waiting = list
+        .tables()
+        .iter()
+        .filter(|it| matches!(it.state, TableState::Waiting(origin) if !matches!(origin, TableOrigin::Replaces(_))));
     let version = session.server_version();
     let first = waiting.clone().take(1).map(|table| outbox.for_table(table)).collect();
     for table in catalog::inspect_tables(session, version, first).await? {
         let names = table_list::some_of(&Vec::from_iter(waiting.clone().map(|table| table.name.to_string())));
         let saw = format!("waiting to join the publication: {names}");
-        checks.push(match joining::check(session, version, &table).await {
+        let mut checked = joining::check(session, version, &table).await;
+        if checked.is_ok() && joining::has_undecided_rows(session, &table.table, &table.facts).await? {
+            checked = Err(JoinError::undecided());
+        }
+        checks.push(match checked {
             Ok(_) => {
                 CheckResult::warn("table.waiting", saw, WHY, "start the relay, or run `walpost setup` as the owner")
             }

@@ -1,4 +1,4 @@
-//! Previews, runs and reports `walpost recover --all-rows` for the recreated tables of a shared slot.
+//! Previews, runs and reports `recover --all-rows` and `backfill` for the waiting tables of a shared slot.
 
 use std::io::Write as _;
 
@@ -7,21 +7,22 @@ use crate::commands::Console;
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::postgres::Client;
-use crate::recovery::ReplacedTables;
+use crate::recovery::WaitingTables;
 use crate::store::table_list::some_of;
 use crate::units::counted;
 
 impl RecoveryCommand {
     /// Returns false if there are no such tables to recover.
-    pub(super) async fn join_replacements(
+    pub(super) async fn join_waiting_tables(
         &self,
         client: &Client,
         outbox: &Outbox,
         console: &mut Console<'_>,
     ) -> Fallible<bool> {
-        let Some(tables) = ReplacedTables::find(client, outbox, self.kind).await? else { return Ok(false) };
+        let Some(tables) = WaitingTables::find(client, outbox, self.kind).await? else { return Ok(false) };
         let names = tables.names();
-        let reason = format!("recreated: {}", some_of(&names));
+        let cause = if self.kind.is_backfill() { "added with older rows" } else { "recreated" };
+        let reason = format!("{cause}: {}", some_of(&names));
         let mut rows = 0;
         if self.dry_run || !self.yes {
             rows = tables.count(client).await?;

@@ -18,7 +18,7 @@ use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, interval};
 use crate::table::added_entries::{self, Acceptor};
 use crate::table::days;
-use crate::table::joining::{self, Joined};
+use crate::table::joining::{self, OlderRows};
 use crate::units::counted;
 
 pub(super) const AS_OWNER: &str = "run this command as the owner of the table, the publication and the schema walpost, \
@@ -334,16 +334,15 @@ impl Setup<'_> {
             }
         };
         self.grant(table, &facts, database).await?;
-        if let Some(Joined { rows, left }) = joining::join(self.client, table, rows).await? {
+        let is_decided = self.args.accept_gap || self.args.takes_over.is_some();
+        let older_rows = if is_decided { OlderRows::Leave } else { OlderRows::of(origin) };
+        if let Some(rows) = joining::join(self.client, table, rows, older_rows).await? {
             writeln!(
                 self.out,
                 "table {}: joined the publication with {}",
                 table_list::some_of(&[facts.sql()]),
                 counted(rows, "existing row")
             )?;
-            left.iter()
-                .filter(|_| !self.args.accept_gap)
-                .try_for_each(|warning| writeln!(self.out, "warning: {warning}"))?;
         }
         self.finish_table(table).await
     }

@@ -118,10 +118,12 @@ fn classify(
             None if watches.is_after(found.created_by, since) => {
                 TableState::Waiting(TableOrigin::New { absent_at: since.time })
             }
-            None if list.is_pattern(table.entry) => TableState::Waiting(TableOrigin::Older),
+            None if list.is_pattern(table.entry) && found.created_by.is_some() => {
+                TableState::Waiting(TableOrigin::Older)
+            }
             // The checkpoint names the first table, so another one needs a decision.
-            None if table.entry == 0 => TableState::Served,
-            None if found.created_by.is_none() => TableState::Waiting(TableOrigin::Older),
+            None if table.entry == 0 && !list.is_pattern(0) => TableState::Served,
+            None if found.created_by.is_none() => TableState::Waiting(TableOrigin::Detached),
             None => TableState::Waiting(TableOrigin::Named { since: since.transaction }),
         };
         Some(ListedTable { state, ..table })

@@ -56,19 +56,32 @@ fn a_table_is_added_in_any_order_without_a_pause_or_a_row_left_behind_slow() {
 }
 
 #[test]
-fn the_history_of_an_added_table_waits_for_a_backfill() {
+fn the_later_rows_of_an_added_table_wait_for_a_decision_about_its_history() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
-    outbox.sql.execute(&create("billing"));
-    insert(&outbox, "billing", "history");
-    outbox.run("setup");
-    outbox.catch_up();
-    insert(&outbox, "billing", "new");
-    let log = outbox.configure("[tables.\"public.billing\"]\n").catch_up().stderr;
-    assert!(log.contains("walpost backfill --where-unpublished"), "{log}");
-    assert_eq!(outbox.published(), "new");
-    outbox.run("backfill --where-unpublished --yes");
-    assert_eq!(outbox.published(), "new history");
+    for is_added_by_hand in [false, true] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+        outbox.sql.execute(&create("billing"));
+        insert(&outbox, "billing", "history");
+        outbox.run("setup");
+        outbox.catch_up();
+        outbox.configure("[tables.\"public.billing\"]\n");
+        let mut command = "backfill --where-unpublished";
+        if is_added_by_hand {
+            outbox.sql.execute("alter publication walpost add table billing");
+            command = "recover --all-rows --unmarked-only";
+        }
+        let relay = outbox.walpost("run").spawn();
+        relay.wait_status(seconds(30), "the command that publishes the history", |status| {
+            (status["state"] == "stalled" && status["remedy"].as_str()?.contains(command)).then_some(())
+        });
+        insert(&outbox, "billing", "new");
+        outbox.add("other");
+        outbox.wait_published("other");
+        assert!(outbox.walpost("doctor").output(seconds(60)).stdout.contains("older rows"));
+        outbox.run(&format!("{command} --yes"));
+        outbox.wait_first_arrivals("other history new");
+        relay.wait_streaming();
+    }
 }
 
 fn tenant(schema: &str) -> String {
@@ -117,7 +130,7 @@ fn a_tenant_that_has_joined_is_mapped_like_the_others() {
 }
 
 #[test]
-fn the_earlier_rows_of_a_table_that_another_publication_contains_are_left() {
+fn the_earlier_rows_of_a_table_that_another_publication_contains_need_a_decision() {
     let postgres = Postgres::start_major(MAJOR);
     for contents in ["all tables", "tables in schema billing"] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
@@ -127,7 +140,8 @@ fn the_earlier_rows_of_a_table_that_another_publication_contains_are_left() {
         let relay = outbox.walpost("run").spawn();
         outbox.wait_horizon();
         relay.stop();
-        outbox.configure("[tables.\"billing.outbox\"]\n").catch_up();
+        assert!(outbox.configure("[tables.\"billing.outbox\"]\n").refuses("setup", 100).contains("--accept-gap"));
+        outbox.run("setup --accept-gap");
         insert(&outbox, "billing.outbox", "later");
         outbox.catch_up();
         assert_eq!(outbox.published(), "later", "{contents}");

@@ -305,6 +305,9 @@ fn a_table_that_returns_keeps_the_rows_from_its_absence_slow() {
     outbox.wait_horizon();
     relay.stop();
     let relay = outbox.configure(&format!("{OTHER}{SECTION}")).walpost("run").spawn();
+    relay.wait_log("walpost recover --skip-earlier", seconds(30));
+    assert_eq!(outbox.published(), "served");
+    outbox.run("recover --skip-earlier --yes");
     outbox.wait_first_arrivals("served skipped");
     outbox.wait_horizon();
     relay.stop();

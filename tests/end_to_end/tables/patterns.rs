@@ -167,9 +167,9 @@ fn loaded_history_and_a_recreated_table_wait_for_a_decision_slow() {
     let history = "update tenant_a.outbox set created_at = now() - interval '2 days' where payload = 'old'; \
                    update tenant_a.outbox set published_at = now() where payload = 'marked';";
     sql.execute(&(tenant("tenant_a", "old marked new") + history + &tenant("tenant_b", "b1")));
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "new b1");
-    assert!(outbox.catch_up().stderr.contains("walpost backfill"));
+    assert!(outbox.refuses("run --until-caught-up", 78).contains("walpost backfill"));
+    assert_eq!(outbox.published(), "b1");
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("table.waiting").outcome, "fail");
     outbox.run("backfill --where-unpublished --yes");
     assert!(!outbox.run("doctor").stdout.contains("walpost backfill"));
 
@@ -177,10 +177,10 @@ fn loaded_history_and_a_recreated_table_wait_for_a_decision_slow() {
     sql.execute(&format!("drop schema tenant_b cascade; {}", tenant("tenant_b", "b2")));
     relay.wait_state("publication_changed", seconds(40));
     sql.execute(&insert("tenant_a", "a1"));
-    outbox.wait_published("new b1 old a1");
+    outbox.wait_published("b1 old new a1");
     outbox.refuses("setup", 100);
     outbox.run("recover --all-rows --yes");
-    outbox.wait_published("new b1 old a1 b2");
+    outbox.wait_published("b1 old new a1 b2");
     relay.wait_streaming();
     assert_eq!(sql.value("select count(*) from tenant_a.outbox where payload = 'marked'"), "1");
 
@@ -189,7 +189,7 @@ fn loaded_history_and_a_recreated_table_wait_for_a_decision_slow() {
     sql.execute(&format!("alter publication walpost drop table tenant_a.outbox; {hidden} alter publication walpost add table tenant_a.outbox"));
     relay.wait_state("publication_changed", seconds(40));
     outbox.run("recover --yes --unmarked-only");
-    outbox.wait_first_arrivals("new b1 old a1 b2 hidden");
+    outbox.wait_first_arrivals("b1 old new a1 b2 hidden");
 }
 
 #[test]
