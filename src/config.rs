@@ -1,7 +1,7 @@
 //! Defines the typed configuration, and loads it from flags, environment variables and the configuration file.
 //!
-//! - `settings` is the table of all settings, `defaults` derives the default configuration from it, and `aliases`
-//!   resolves alternative names.
+//! - `settings` is the table of all settings, `defaults` derives the default configuration from it, and `suggestions`
+//!   finds the setting that a wrong name stands for.
 //! - `file` and `environment` turn their sources into assignments (`assignment`), and `load` combines the assignments
 //!   into [`Settings`], or reports all problems at once.
 //! - `normalize` removes stray quotes and whitespace, and `accept` parses a value with `amounts`, `brokers` and
@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 mod accept;
-pub(crate) mod aliases;
 mod amounts;
 mod assignment;
 mod brokers;
@@ -43,6 +42,7 @@ pub(crate) mod schema;
 mod secret;
 pub mod settings;
 pub(crate) mod show;
+pub(crate) mod suggestions;
 mod table_settings;
 mod table_list;
 mod tables;
@@ -57,7 +57,6 @@ pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping, StoredColumnFacts};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
-pub(crate) use normalize::names_postgres;
 pub use outbox::{Outbox, Table};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use record_settings::{

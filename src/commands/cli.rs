@@ -202,7 +202,6 @@ impl ParsedArguments {
         T: Into<OsString> + Clone,
     {
         let mut command = ParsedArguments::parser();
-        let arguments = spelling::corrected(arguments.into_iter().map(Into::into).collect(), &command);
         let matches = command.try_get_matches_from_mut(arguments);
         let matches = matches.map_err(|error| spelling::without_secrets(error, &command))?;
         let TopLevelCommand { command } =
@@ -300,7 +299,7 @@ pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedCo
     if let Command::Setup(setup::SetupArgs { preset: Some(preset), .. }) = &cli.command {
         given.settings.push(("preset", "--preset".to_owned(), Secret::new(preset)));
     }
-    given.properties = cli.settings.kafka.iter().flat_map(PropertyFlag::each).collect();
+    given.properties = cli.settings.kafka.iter().map(|flag| (flag.name.clone(), flag.value.clone())).collect();
     config::load(&given, environment, cli.required_servers())
 }
 

@@ -1,11 +1,10 @@
 //! Parses a raw value according to the kind of its setting, and stores it in the [`Settings`].
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use toml::Value;
 
-use super::amounts::AmountKind;
 use super::settings::{Kind, Setting};
 use super::{Secret, SecretSource, Settings, amounts, normalize, redact, values};
 
@@ -60,6 +59,11 @@ impl Setting {
         if self.empty.is_none() && matches!(raw, RawValue::Text(text) if normalize::clean(text).is_empty()) {
             return Err(format!("is empty; remove it or give it a value. {}", self.summary()));
         }
+        if let RawValue::Text(text) = raw
+            && !self.is_secret()
+        {
+            normalize::check_quotes(text)?;
+        }
         Ok(match &self.kind {
             Kind::Text(set) => {
                 Value::String(redact::addresses(&set(settings, normalize::clean(text(raw, "a string")?))?))
@@ -76,10 +80,7 @@ impl Setting {
                 let text = normalize::clean(text_or_number(raw, "a size such as \"32MiB\" or a number of bytes")?);
                 let size = amounts::size(text, *min, *max)?;
                 set(settings, size);
-                match AmountKind::Size.read(text) {
-                    Ok((_, false)) => integer(size),
-                    _ => Value::String(amounts::size_text(size)),
-                }
+                if text.parse::<u64>().is_ok() { integer(size) } else { Value::String(amounts::size_text(size)) }
             }
             Kind::Duration { min, max, set } => {
                 let text = normalize::clean(text_or_number(raw, "a duration such as \"25s\"")?);
@@ -88,11 +89,9 @@ impl Setting {
                 Value::String(amounts::duration_text(duration))
             }
             Kind::Choice(choices) => {
-                // If `true` and `false` are among the choices, they can be written like the value of a switch.
-                let switch = raw.joined().and_then(|text| values::switch(normalize::clean(&text)));
-                let text = match switch.ok().filter(|_| choices.iter().any(|(name, _)| *name == "true")) {
-                    Some(on) => &on.to_string(),
-                    None => normalize::clean(text(raw, "a string")?),
+                let text = match raw {
+                    RawValue::Bool(on) => &on.to_string(),
+                    _ => normalize::clean(text(raw, "a string")?),
                 };
                 let wanted = values::choice(text, choices.iter().map(|(name, _)| *name))?;
                 if let Some((_, set)) = choices.iter().find(|(name, _)| *name == wanted) {
@@ -116,7 +115,7 @@ impl Setting {
                 Value::Table(members.into_iter().map(|(name, value)| (name, Value::String(value))).collect())
             }
             Kind::Secret(set) => {
-                set(settings, secret(text(raw, "a string")?)?);
+                set(settings, SecretSource::Value(Secret::new(normalize::secret(text(raw, "a string")?)?)));
                 Value::String(HIDDEN.to_owned())
             }
             Kind::Path(set) => {
@@ -135,15 +134,6 @@ fn integer(number: u64) -> Value {
     i64::try_from(number).map_or_else(|_| Value::String(number.to_string()), Value::Integer)
 }
 
-/// Parses a secret. A value such as `file:///run/secrets/url` names the file that contains it.
-fn secret(text: &str) -> Result<SecretSource, String> {
-    let secret = normalize::secret(text)?;
-    Ok(match secret.strip_prefix("file://") {
-        Some(path) => SecretSource::File(PathBuf::from(path)),
-        None => SecretSource::Value(Secret::new(secret)),
-    })
-}
-
 fn text<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, String> {
     match raw {
         RawValue::Text(text) => Ok(text),
@@ -159,16 +149,25 @@ fn text_or_number<'a>(raw: &'a RawValue, expected: &str) -> Result<&'a str, Stri
     }
 }
 
-/// Parses an array, or a string with separated names. An empty string is an empty list.
+/// Parses an array, or a string with comma-separated names. An empty string is an empty list.
 fn list(raw: &RawValue) -> Result<Vec<String>, String> {
     match raw {
         RawValue::List(items) if items.iter().any(|item| item.trim().is_empty()) => {
             Err("contains an empty name".to_owned())
         }
-        RawValue::List(items) => Ok(items.iter().map(|item| normalize::clean(item).to_owned()).collect()),
-        RawValue::Text(text) => Ok(normalize::items(normalize::clean(text), &[';'])),
+        RawValue::List(items) => items.iter().map(|item| name(item)).collect(),
+        RawValue::Text(text) => normalize::list(normalize::clean(text))?.into_iter().map(name).collect(),
         other => Err(other.or_not("an array of strings")),
     }
+}
+
+/// Parses one name of a list. It keeps the double quotes of a name such as `"a.b"`, which would otherwise be a column
+/// expression.
+fn name(item: &str) -> Result<String, String> {
+    normalize::check_quotes(item).map_err(|wrong| format!("has an item that {wrong}"))?;
+    let item = normalize::trim(item);
+    let needs_quotes = item.starts_with('"') && item.contains(['.', '|', '*', '>']);
+    Ok(if needs_quotes { item } else { normalize::clean(item) }.to_owned())
 }
 
 /// Parses a table, or a string with `name=value` pairs. An empty string is an empty map.

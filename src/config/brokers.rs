@@ -1,6 +1,4 @@
-//! Parses Kafka's bootstrap brokers in the formats that other programs and providers use.
-
-use super::normalize::{self, fold};
+//! Parses Kafka's bootstrap brokers, with the prefixes that librdkafka and Heroku use.
 
 /// A comma-separated list of `host:port`, and the `security.protocol` that its prefixes implied.
 #[derive(Debug, PartialEq, Eq)]
@@ -9,17 +7,16 @@ pub(crate) struct Brokers {
     pub protocol: Option<&'static str>,
 }
 
-/// Parses `a:9092,b:9092`, `["a:9092"]` or `SASL_SSL://a:9092`. Errors never quote the input, which may contain a
-/// password.
+/// Parses `a:9092,b:9092` or `SASL_SSL://a:9092`. Errors never quote the input, which may contain a password.
 pub(crate) fn brokers(text: &str) -> Result<Brokers, String> {
-    if fold(text).starts_with("endpointsb") {
+    if text.starts_with("Endpoint=sb:") {
         return Err(
             "is an Azure Event Hubs connection string; use its host instead, as in name.servicebus.windows.net:9093, \
              and set sasl.password to the connection string and sasl.username to $ConnectionString"
                 .to_owned(),
         );
     }
-    let items = normalize::items(text, &[';', ' ', '\t']);
+    let items = Vec::from_iter(text.split(',').map(str::trim).filter(|item| !item.is_empty()));
     let mut list = Vec::new();
     let mut protocols = Vec::new();
     for (index, item) in items.iter().enumerate() {
@@ -44,11 +41,13 @@ fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
     const FORM: &str = "is not of the form host:port; write a comma-separated list such as kafka-1:9092,kafka-2:9092";
     let (protocol, address) = match text.split_once("://") {
         None => (None, text),
-        Some((protocol, address)) => (self::protocol(protocol)?, address.trim_end_matches('/')),
+        Some((protocol, address)) => (self::protocol(protocol)?, address),
     };
-    let address = address.trim_end_matches('/');
     if address.contains('@') {
         return Err("contains credentials; write only host:port, and set sasl.username and sasl.password");
+    }
+    if address.contains(|c: char| c.is_whitespace() || "/=;\"'".contains(c)) {
+        return Err(FORM);
     }
     let (host, port) = match address.strip_prefix('[') {
         Some(rest) => match rest.split_once(']') {
@@ -64,7 +63,7 @@ fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
             None => (address, None),
         },
     };
-    if host.is_empty() || host.chars().any(|c| c.is_whitespace() || "/@=\"'".contains(c)) {
+    if host.is_empty() || address.starts_with('[') && host.matches(':').count() < 2 {
         return Err(FORM);
     }
     match port.map(str::parse::<u16>) {
@@ -73,15 +72,14 @@ fn broker(text: &str) -> Result<(Option<&'static str>, &str), &'static str> {
     }
 }
 
-/// Returns the `security.protocol` for the prefix before `://`. The prefixes `kafka` and `tcp` imply no protocol.
+/// Returns the `security.protocol` for the prefix before `://`. Heroku's prefix `kafka` implies no protocol.
 fn protocol(text: &str) -> Result<Option<&'static str>, &'static str> {
-    let protocol = fold(text);
-    match protocol.strip_prefix("kafka").filter(|rest| !rest.is_empty()).unwrap_or(&protocol) {
-        "kafka" | "tcp" => Ok(None),
+    match text.to_ascii_lowercase().as_str() {
+        "kafka" => Ok(None),
         "plaintext" => Ok(Some("plaintext")),
-        "ssl" | "tls" => Ok(Some("ssl")),
-        "saslplaintext" => Ok(Some("sasl_plaintext")),
-        "saslssl" | "sasltls" => Ok(Some("sasl_ssl")),
+        "ssl" | "kafka+ssl" => Ok(Some("ssl")),
+        "sasl_plaintext" => Ok(Some("sasl_plaintext")),
+        "sasl_ssl" => Ok(Some("sasl_ssl")),
         _ => Err(
             "starts with a protocol other than PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL; remove the prefix, and set \
              security.protocol",
@@ -94,27 +92,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brokers_are_hosts_with_ports_however_they_are_listed() {
-        for two in [
-            "a:1,b:1",
-            "a:1, b:1,",
-            "a:1,,b:1",
-            "a:1 b:1",
-            "a:1;b:1",
-            "a:1\nb:1",
-            "[\"a:1\", \"b:1\"]",
-            "kafka://a:1,kafka://b:1/",
-            "'a:1','b:1'",
-            "tcp://a:1 tcp://b:1",
-        ] {
+    fn brokers_are_a_comma_separated_list_of_hosts_with_ports() {
+        for two in ["a:1,b:1", "a:1, b:1,", "kafka://a:1,kafka://b:1"] {
             assert_eq!(brokers(two), Ok(Brokers { list: "a:1,b:1".to_owned(), protocol: None }), "{two}");
         }
-        for (text, protocol) in [
-            ("SASL_SSL://h:1", "sasl_ssl"),
-            ("kafka+ssl://h:1/", "ssl"),
-            ("PLAINTEXT://h:1", "plaintext"),
-            ("tls://h:1", "ssl"),
-        ] {
+        for (text, protocol) in
+            [("SASL_SSL://h:1", "sasl_ssl"), ("kafka+ssl://h:1", "ssl"), ("PLAINTEXT://h:1", "plaintext")]
+        {
             assert_eq!(brokers(text), Ok(Brokers { list: "h:1".to_owned(), protocol: Some(protocol) }), "{text}");
         }
         for right in ["localhost", "10.0.0.1:9092", "[::1]:9092", "[::1]", "[::1],[::2]"] {
@@ -134,6 +118,11 @@ mod tests {
             ("http://h:1", "protocol"),
             ("[::1", "host:port"),
             ("h/p", "host:port"),
+            ("a:1 b:1", "comma-separated"),
+            ("a;b", "comma-separated"),
+            ("[\"a:1\"]", "comma-separated"),
+            ("[a:1]", "comma-separated"),
+            ("tls://h:1", "protocol"),
             ("u:hunter2@h:9092", "sasl.password"),
             ("ssl://a:1,b:1", "different protocols"),
             ("a:1,b:hunter2", "broker 2 of 2"),

@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 
 use super::accept::RawValue;
 use super::assignment::{Assignment, AssignmentTarget};
-use super::normalize::fold;
 use super::problem::{Problem, SettingSource, nearest};
 use super::settings::SETTINGS;
-use super::{aliases, kafka, normalize};
+use super::{kafka, normalize, settings, suggestions};
 
 /// The variable that names the configuration file. It is not a setting, because the file cannot name itself.
 pub(crate) const FILE_VARIABLE: &str = "WALPOST_CONFIG";
 const PREFIX: &str = "WALPOST_";
+/// The variable of the property `bootstrap.servers`, which sets `kafka.brokers`.
+const BOOTSTRAP_SERVERS: &str = "WALPOST_KAFKA_BOOTSTRAP_SERVERS";
 
 /// These variables belong to walpost's scripts and tests, and are ignored.
 const OF_SCRIPTS: [&str; 2] = ["WALPOST_BIN", "WALPOST_CACHE"];
@@ -75,10 +76,9 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
     for setting in SETTINGS {
         let found = setting.foreign.iter().find_map(|name| Some((name, environment.get_foreign(name)?)));
         if let Some((name, value)) = found {
-            let target = AssignmentTarget::Setting(setting);
             entries.push(Assignment {
-                raw: raw(&target, value),
-                target,
+                target: AssignmentTarget::Setting(setting),
+                raw: RawValue::Text(value.to_owned()),
                 source: SettingSource::Foreign((*name).to_owned()),
             });
         }
@@ -91,42 +91,71 @@ pub(super) fn read(environment: &Environment, problems: &mut Vec<Problem>) -> Ve
             continue;
         }
         let source = SettingSource::Variable(name.clone());
-        match target(name) {
-            Some(target) if target.is_file() && normalize::clean(value).is_empty() => {
-                problems.push(Problem::at(
-                    &source,
-                    target.key(),
-                    "is empty; set it to the path of a file, or unset it",
-                ));
+        let Some(target) = target(name) else {
+            if name.starts_with(PREFIX) || meant(name).is_some() {
+                problems.push(Problem::at(&source, "", unknown(name)));
             }
-            Some(target) => entries.push(Assignment { raw: raw(&target, value), target, source }),
-            None if name.starts_with(PREFIX) => problems.push(Problem::at(&source, "", unknown(name))),
-            None => {}
+            continue;
+        };
+        let checked = match target {
+            _ if target.is_file() => check_path(value),
+            // A secret has its own rule for `#`.
+            _ if target.is_secret() => Ok(()),
+            _ => normalize::check_comment(value),
+        };
+        match checked {
+            Ok(()) => entries.push(Assignment { raw: RawValue::Text(value.clone()), target, source }),
+            Err(text) => problems.push(Problem::at(&source, target.key(), text)),
         }
     }
     entries
 }
 
-/// Removes a trailing comment, which `docker --env-file` keeps. A secret is left intact, because it may contain a `#`.
-fn raw(target: &AssignmentTarget, value: &str) -> RawValue {
-    RawValue::Text(if target.is_secret() { value.to_owned() } else { normalize::without_comment(value).to_owned() })
+fn check_path(value: &str) -> Result<(), &'static str> {
+    if normalize::clean(value).is_empty() {
+        return Err("is empty; set it to the path of a file, or unset it");
+    }
+    normalize::check_comment(value)
 }
 
-/// Returns what a variable sets. `WALPOST_SLOT` can also be spelled `Walpost_Slot` or `WALPOST.SLOT`.
+/// Returns what a variable sets.
 fn target(name: &str) -> Option<AssignmentTarget> {
-    let (start, rest) = name.split_at_checked(PREFIX.len())?;
-    if fold(start) != "walpost" || !start.ends_with(['_', '.', '-']) {
+    if let Some(target) = of_value(name) {
+        return Some(target);
+    }
+    match of_value(name.strip_suffix("_FILE")?)? {
+        AssignmentTarget::Setting(setting) if setting.is_secret() => Some(AssignmentTarget::SettingFile(setting)),
+        AssignmentTarget::Property(name) if kafka::is_secret(name) => Some(AssignmentTarget::PropertyFile(name)),
+        _ => None,
+    }
+}
+
+/// Returns the setting or property whose value a variable holds.
+fn of_value(name: &str) -> Option<AssignmentTarget> {
+    if !name.starts_with(PREFIX) {
         return None;
     }
-    if let Some(setting) = aliases::setting(rest) {
-        return Some(AssignmentTarget::Setting(setting));
+    let setting = match name {
+        BOOTSTRAP_SERVERS => settings::find("kafka.brokers"),
+        _ => SETTINGS.iter().find(|setting| setting.variable() == name),
+    };
+    setting.map(AssignmentTarget::Setting).or_else(|| kafka::of_variable(name).map(AssignmentTarget::Property))
+}
+
+/// Returns the variable for which a name such as `Walpost_Slot`, `WALPOST.SLOT` or `WALPOST_DB_URL` clearly stands.
+fn meant(name: &str) -> Option<String> {
+    let (program, rest) = name.split_once(['_', '.', '-'])?;
+    if !program.eq_ignore_ascii_case("walpost") {
+        return None;
     }
-    if let Some(setting) = aliases::of_secret_file(rest) {
-        return Some(AssignmentTarget::SettingFile(setting));
+    if let Some(setting) = suggestions::meant(rest) {
+        return Some(setting.variable().into_owned());
     }
-    let property = Some(rest).filter(|rest| fold(rest).starts_with("kafka"))?;
-    let of_file = || kafka::of_secret_file(property).map(AssignmentTarget::PropertyFile);
-    kafka::canonical(property).map(AssignmentTarget::Property).or_else(of_file)
+    if let Some(setting) = suggestions::meant_secret_file(rest) {
+        return Some(format!("{}_FILE", setting.variable()));
+    }
+    let property = kafka::meant(suggestions::fold(rest).strip_prefix("kafka")?)?;
+    Some(kafka::variable(&property))
 }
 
 fn is_of_scripts(name: &str) -> bool {
@@ -152,6 +181,9 @@ fn is_service_link(name: &str, value: &str) -> bool {
 
 fn unknown(name: &str) -> String {
     let wrong = "is not a walpost variable";
+    if let Some(variable) = meant(name) {
+        return format!("{wrong}; did you mean {variable}?");
+    }
     if let Some(base) = name.strip_suffix("_FILE").filter(|base| target(base).is_some()) {
         return format!("{wrong}, because only secrets can be read from a file; set {base}");
     }
@@ -169,7 +201,7 @@ fn unknown(name: &str) -> String {
             None => kafka::unknown(&property),
         };
     }
-    match aliases::suggestion(rest) {
+    match suggestions::likely(rest) {
         Some(setting) => format!("{wrong}; did you mean {}? {}", setting.variable(), setting.summary()),
         None => format!("{wrong}; unset it (`walpost config template` lists all variables)"),
     }
@@ -183,10 +215,9 @@ pub(crate) fn names_a_database(environment: &Environment) -> bool {
 
 /// Returns the file that `WALPOST_CONFIG` names.
 pub(super) fn file_variable(environment: &Environment, problems: &mut Vec<Problem>) -> Option<PathBuf> {
-    let value = normalize::clean(normalize::without_comment(environment.get(FILE_VARIABLE)?));
-    if value.is_empty() {
-        let source = SettingSource::Variable(FILE_VARIABLE.to_owned());
-        problems.push(Problem::at(&source, "", "is empty; set it to the path of a file, or unset it"));
+    let value = environment.get(FILE_VARIABLE)?;
+    if let Err(text) = check_path(value) {
+        problems.push(Problem::at(&SettingSource::Variable(FILE_VARIABLE.to_owned()), "", text));
         return None;
     }
     Some(normalize::path(value, Path::new("")))
@@ -231,22 +262,31 @@ mod tests {
     }
 
     #[test]
-    fn variables_accept_any_letter_case_and_aliases() {
-        for (name, key) in [
-            ("WALPOST_SLOT", "postgres.slot"),
-            ("Walpost_Slot", "postgres.slot"),
-            ("WALPOST.SLOT", "postgres.slot"),
-            ("WALPOST_POSTGRES_URL", "postgres.url"),
-            ("WALPOST_DB_URL_FILE", "postgres.url_file"),
-            ("WALPOST_KAFKA_BROKERS", "kafka.brokers"),
-            ("WALPOST_KAFKA_PROPERTIES_LINGER_MS", "kafka.properties.linger.ms"),
-            ("WALPOST_KAFKA_PASSWORD_FILE", "kafka.properties.sasl.password_file"),
+    fn another_spelling_of_a_variable_is_an_error_that_names_the_right_one() {
+        let read = |name: &str| {
+            let mut problems = Vec::new();
+            let entries = read(&[(name, "x")].into_iter().collect(), &mut problems);
+            (entries.len(), Vec::from_iter(problems.iter().map(Problem::to_string)))
+        };
+        for (wrong, right) in [
+            ("Walpost_Slot", "WALPOST_SLOT"),
+            ("walpost_slot", "WALPOST_SLOT"),
+            ("WALPOST.SLOT", "WALPOST_SLOT"),
+            ("WALPOST_POSTGRES_SLOT", "WALPOST_SLOT"),
+            ("WALPOST_POSTGRES_URL", "WALPOST_DATABASE_URL"),
+            ("WALPOST_DB_URL_FILE", "WALPOST_DATABASE_URL_FILE"),
+            ("WALPOST_KAFKA_BROKERS", "WALPOST_BROKERS"),
+            ("WALPOST_KAFKA_PROPERTIES_LINGER_MS", "WALPOST_KAFKA_LINGER_MS"),
+            ("walpost_kafka_username", "WALPOST_KAFKA_SASL_USERNAME"),
+            ("WALPOST_KAFKA_PASSWORD_FILE", "WALPOST_KAFKA_SASL_PASSWORD_FILE"),
         ] {
-            assert_eq!(target(name).map(|target| target.key()).as_deref(), Some(key), "{name}");
+            assert_eq!(read(wrong), (0, vec![format!("{wrong}: is not a walpost variable; did you mean {right}?")]));
+            assert_eq!(read(right), (1, Vec::new()), "{right}");
         }
-        assert!(
-            ["SLOT", "MY_WALPOST_SLOT", "walpost_home", "WALPOSTSLOT"].into_iter().all(|name| target(name).is_none())
-        );
+        assert_eq!(target(BOOTSTRAP_SERVERS).unwrap().key(), "kafka.brokers");
+        for foreign in ["SLOT", "MY_WALPOST_SLOT", "walpost_home", "WALPOSTSLOT"] {
+            assert_eq!(read(foreign), (0, Vec::new()), "{foreign}");
+        }
     }
 
     #[test]

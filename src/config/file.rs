@@ -10,14 +10,12 @@ use toml::de::{DeString, DeTable, DeValue};
 use super::accept::RawValue;
 use super::assignment::{Assignment, AssignmentTarget};
 use super::kafka::PROPERTIES;
-use super::normalize::fold;
 use super::problem::{Problem, SettingSource, nearest};
 use super::settings::{self, Kind, SETTINGS};
+use super::suggestions::{self, fold};
 use super::tables::{self, TABLES, TableSection};
-use super::{aliases, kafka, normalize, redact};
-use crate::files::SETTINGS_BYTES_MAX;
-
-mod layout;
+use super::{kafka, normalize, redact};
+use crate::files::{SETTINGS_BYTES_MAX, read_text};
 
 /// A file with more problems than this is probably not a configuration file, and each suggestion takes time.
 const PROBLEMS_MAX: usize = 20;
@@ -32,7 +30,7 @@ pub(super) struct FileSettings {
 /// Reads the file at `path`, which was named by the flag or variable `named_by`. Returns `None` if the file cannot be
 /// read or parsed.
 pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Problem>) -> Option<FileSettings> {
-    match normalize::file(path, SETTINGS_BYTES_MAX) {
+    match read_text(path, SETTINGS_BYTES_MAX) {
         Ok(text) => parse(&text, path, problems),
         Err(error) => {
             let text = format!("cannot read the configuration file {}: {error}", redact::path(path));
@@ -45,9 +43,6 @@ pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Pro
 fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSettings> {
     let problem =
         |line, text| Problem { source: Some(SettingSource::File { path: path.to_owned(), line }), key: None, text };
-    let tidied = layout::tidied(text);
-    let is_toml = |text: &str| DeTable::parse_recoverable(text).1.is_empty();
-    let text = if !is_toml(text) && is_toml(&tidied) { &tidied } else { text };
     let (table, errors) = DeTable::parse_recoverable(text);
     let line_ends = Vec::from_iter(text.match_indices('\n').map(|(at, _)| at));
     if errors.is_empty() {
@@ -59,7 +54,7 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
         }
         return Some(FileSettings { entries: walk.entries, tables: walk.tables });
     }
-    if let Some(format) = layout::other_format(text) {
+    if let Some(format) = other_format(text) {
         let text = format!(
             "is {format}, but must be TOML, such as [postgres] followed by slot = \"walpost\" (`walpost config \
              template` prints an example)"
@@ -69,9 +64,25 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
     }
     for error in errors.into_iter().take(PROBLEMS_MAX) {
         let line = error.span().map(|span| line(&line_ends, span.start));
-        problems.push(problem(line, format!("not valid TOML: {}", error.message())));
+        let content = line.and_then(|line| text.lines().nth(line - 1)).unwrap_or_default();
+        // Editors and chat programs substitute characters that look like the right ones.
+        let is_odd = |c: char| c.is_ascii_control() && c != '\t' || !c.is_ascii() && !c.is_alphanumeric();
+        let odd = redact::first(content, is_odd).map(|found| format!("; the line has {found}")).unwrap_or_default();
+        problems.push(problem(line, format!("not valid TOML: {}{odd}", error.message())));
     }
     None
+}
+
+/// Returns the name of the format if the text looks like JSON or YAML.
+fn other_format(text: &str) -> Option<&'static str> {
+    let line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', ';']))?;
+    let name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_-.\"'".contains(c));
+    match line.split_once(':') {
+        _ if line.starts_with('{') => Some("JSON"),
+        _ if line == "---" => Some("YAML"),
+        Some((key, value)) if name(key) && (value.is_empty() || value.starts_with(' ')) => Some("YAML"),
+        _ => None,
+    }
 }
 
 fn line(line_ends: &[usize], offset: usize) -> usize {
@@ -110,19 +121,14 @@ impl TomlVisitor<'_> {
         if self.has_given_up() {
             return;
         }
-        let section = section(&key);
-        let exact = settings::find(&key);
-        match (value.get_ref(), section) {
-            _ if exact.is_some() => {}
-            (DeValue::Table(table), Some(PROPERTIES)) => return self.properties("", table),
-            (DeValue::Table(tables), Some(TABLES)) => return self.additional_tables(tables),
-            (DeValue::Table(table), Some(section)) => return self.table(section, table),
-            // All settings may be nested in a section named `walpost`.
-            (DeValue::Table(table), None) if key == "walpost" => return self.table("", table),
-            (DeValue::String(text), Some(PROPERTIES)) => return self.properties_in_a_text(&key, text, &source),
+        let is_section = sections().any(|section| section == key);
+        match (value.get_ref(), key.as_str()) {
+            (DeValue::Table(table), PROPERTIES) => return self.properties("", table),
+            (DeValue::Table(tables), TABLES) => return self.additional_tables(tables),
+            (DeValue::Table(table), _) if is_section => return self.table(&key, table),
             _ => {}
         }
-        if let Some(setting) = exact.or_else(|| aliases::setting(&key)) {
+        if let Some(setting) = settings::find(&key) {
             let raw = match (&setting.kind, value.get_ref()) {
                 (Kind::Path(_), DeValue::String(path)) if !path.is_empty() => RawValue::Text(self.beside_this(path)),
                 (_, value) => raw(value),
@@ -130,12 +136,18 @@ impl TomlVisitor<'_> {
             self.entries.push(Assignment { target: AssignmentTarget::Setting(setting), raw, source });
             return;
         }
-        if let Some(setting) = aliases::of_secret_file(&key) {
+        if let Some(setting) = key.strip_suffix("_file").and_then(settings::find).filter(|setting| setting.is_secret())
+        {
             self.secret_file(AssignmentTarget::SettingFile(setting), &key, value.get_ref(), source);
-        } else if let Some(name) = key.strip_prefix("kafka.") {
-            self.property(name, &key, value.get_ref(), source);
-        } else if section.is_some() {
+        } else if is_section {
             self.problems.push(Problem::at(&source, &key, format!("is a section; write [{key}]")));
+        } else if let DeValue::Table(table) = value.get_ref()
+            && key.starts_with("kafka.")
+            && !table.is_empty()
+            && fold(&key) != fold(PROPERTIES)
+        {
+            // The error needs the whole name of a misplaced property, such as `linger.ms`.
+            self.table(&key, table);
         } else {
             self.problems.push(unknown(&key, &source));
         }
@@ -207,10 +219,7 @@ impl TomlVisitor<'_> {
         } else if let Some(property) = kafka::canonical(name) {
             let raw = match value {
                 DeValue::String(path) if kafka::is_path(property) && !kafka::is_probe(property, path) => {
-                    // Earlier releases resolved these paths against the working directory, which remains a fallback.
-                    let beside = self.beside_this(path);
-                    let is_elsewhere = !Path::new(&beside).exists() && Path::new(path.as_ref()).exists();
-                    RawValue::Text(if is_elsewhere || path.is_empty() { path.to_string() } else { beside })
+                    RawValue::Text(if path.is_empty() { String::new() } else { self.beside_this(path) })
                 }
                 value => raw(value),
             };
@@ -218,21 +227,8 @@ impl TomlVisitor<'_> {
         } else if let Some(property) = kafka::of_secret_file(name) {
             self.secret_file(AssignmentTarget::PropertyFile(property), key, value, source);
         } else {
-            self.problems.push(match key.starts_with(PROPERTIES) {
-                true if kafka::is_like_one(name) => Problem::at(&source, key, kafka::unknown(name)),
-                true => Problem::at(&source, PROPERTIES, kafka::unknown(name)),
-                false => unknown(key, &source),
-            });
-        }
-    }
-
-    /// Reads properties from one string, as in `properties = "linger.ms=5,batch.size=1000"`.
-    fn properties_in_a_text(&mut self, key: &str, text: &str, source: &SettingSource) {
-        match normalize::members(text) {
-            Err(wrong) => self.problems.push(Problem::at(source, key, wrong)),
-            Ok(members) => members.into_iter().for_each(|(name, value)| {
-                self.property(&name, &format!("{PROPERTIES}.{name}"), &DeValue::String(value.into()), source.clone());
-            }),
+            let shown = if kafka::is_like_one(name) { key } else { PROPERTIES };
+            self.problems.push(Problem::at(&source, shown, kafka::unknown(name)));
         }
     }
 
@@ -256,15 +252,14 @@ impl TomlVisitor<'_> {
     }
 }
 
-/// Returns the section that matches `name`, in any spelling.
-fn section(name: &str) -> Option<&'static str> {
+fn sections() -> impl Iterator<Item = &'static str> {
     let of_settings = SETTINGS.iter().filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
-    of_settings.chain([PROPERTIES, TABLES]).find(|section| fold(section) == fold(name))
+    of_settings.chain([PROPERTIES, TABLES])
 }
 
 /// Returns whether an entry below a schema's name is an additional table rather than a setting.
 fn is_additional_table(name: &str, value: &Spanned<DeValue<'_>>) -> bool {
-    matches!(value.get_ref(), DeValue::Table(_)) && section(name).is_none() && aliases::setting(name).is_none()
+    matches!(value.get_ref(), DeValue::Table(_)) && !sections().any(|section| section == name)
 }
 
 fn join(prefix: &str, name: &str) -> String {
@@ -304,17 +299,25 @@ fn scalar(value: &DeValue<'_>) -> Option<String> {
 /// Returns the problem for an unknown key. A key that resembles no setting is not quoted, because it may be a misplaced
 /// secret.
 fn unknown(key: &str, source: &SettingSource) -> Problem {
-    let sections = SETTINGS.iter().filter_map(|setting| Some(setting.key.rsplit_once('.')?.0));
-    let right = if let Some(setting) = aliases::suggestion(key) {
+    let right = if let Some(section) = sections().find(|section| fold(section) == fold(key)) {
+        format!("did you mean {section}?")
+    } else if key == "walpost" {
+        "write the settings without this section, as in [postgres]".to_owned()
+    } else if let Some(setting) = suggestions::meant_secret_file(key) {
+        format!("did you mean {}_file?", setting.key)
+    } else if let Some(property) = kafka::meant(key)
+        && suggestions::meant(key).is_none()
+        && key.contains('.')
+    {
+        format!("did you mean \"{property}\" in [{PROPERTIES}]?")
+    } else if let Some(setting) = suggestions::likely(key) {
         let place = match setting.key.contains('.') || !key.contains('.') {
             true => "",
             false => " That setting has no section, so write it above the first [section] line",
         };
         format!("did you mean {}?{place}", setting.key)
-    } else if let Some(section) = nearest(key, sections.chain([PROPERTIES])) {
+    } else if let Some(section) = nearest(key, sections()) {
         format!("did you mean {section}?")
-    } else if let Some(property) = kafka::canonical(key) {
-        format!("librdkafka properties belong in [{PROPERTIES}]: \"{property}\"")
     } else {
         let text = format!(
             "a key ({}, not shown) is not a walpost setting; remove it (`walpost config template` lists all settings)",
@@ -344,6 +347,17 @@ mod tests {
             ("name: x", "walpost.toml: ", "is YAML, but must be TOML"),
             ("[windw]\nbytes = 1\nmessages = 2", "walpost.toml:1: windw: ", "did you mean window?"),
             ("\"linger.ms\" = 1", "walpost.toml:1: linger.ms: ", "[kafka.properties]"),
+            ("{\"name\": \"x\"}", "walpost.toml: ", "is JSON, but must be TOML"),
+            ("on-poison = \"stop\"", "walpost.toml:1: on-poison: ", "did you mean on_poison?"),
+            ("dead_letter_topic = \"x\"", "walpost.toml:1: dead_letter_topic: ", "did you mean dead_letter.topic?"),
+            ("[Dead-Letter]\ntopic = \"x\"", "walpost.toml:1: Dead-Letter: ", "did you mean dead_letter?"),
+            ("[postgres]\ndsn = \"x\"", "walpost.toml:2: postgres.dsn: ", "did you mean postgres.url?"),
+            ("[postgres]\nurl-file = \"x\"", "walpost.toml:2: ", "did you mean postgres.url_file?"),
+            ("[walpost]\nname = \"x\"", "walpost.toml:1: walpost: ", "without this section"),
+            ("[kafka]\nlinger.ms = 5", "walpost.toml:2: kafka.linger.ms: ", "\"linger.ms\" in [kafka.properties]?"),
+            ("[kafka]\nbootstrap.servers = \"h\"", "walpost.toml:2: ", "did you mean kafka.brokers?"),
+            ("[kafka]\nproperties = \"linger.ms=5\"", "walpost.toml:2: ", "write [kafka.properties]"),
+            ("[kafka.properties]\nusername = \"u\"", "walpost.toml:2: ", "did you mean sasl.username?"),
             ("[postgres]\ntable_file = \"x\"", "walpost.toml:2: ", "postgres.table"),
             ("zzzzzzzz = 1", "walpost.toml:1: ", "config template"),
             ("\nwindow = 5", "walpost.toml:2: ", "[window]"),
@@ -368,24 +382,21 @@ mod tests {
     }
 
     #[test]
-    fn alternative_spellings_of_keys_are_accepted() {
-        for text in [
-            "on_poison = \"stop\"\n[dead_letter]\ntopic = \"x\"\n[kafka.properties]\nlinger.ms = 5",
-            "on-poison = \"stop\"\n[dead-letter]\ntopic = \"x\"\n[kafka]\nlinger.ms = 5",
-            "ON_POISON = \"stop\"\n[Dead_Letter]\nTopic = \"x\"\n[Kafka.Properties]\nLINGER_MS = 5",
-            "[walpost]\n\
-             onPoison = \"stop\"\n\
-             [walpost.deadLetter]\n\
-             topic = \"x\"\n\
-             [walpost.kafka]\n\
-             properties = \"linger.ms=5\"",
-            "; a comment\non_poison\u{a0}= “stop”\ndead_letter_topic = \"x\"\nkafka.linger.ms = 5\n\u{1a}",
-        ] {
-            let mut problems = Vec::new();
-            let given = parse(text, Path::new("walpost.toml"), &mut problems).unwrap_or_default();
-            let keys: Vec<String> = given.entries.iter().map(|entry| entry.target.key()).collect();
-            assert_eq!(keys, ["on_poison", "dead_letter.topic", "kafka.properties.linger.ms"], "{text}: {problems:?}");
+    fn invalid_toml_is_not_repaired_and_the_error_names_an_odd_character() {
+        for (line, cause) in
+            [("name = “a”", "a typographic quote"), ("name\u{a0}= \"a\"", "a non-breaking space"), ("; a", "TOML")]
+        {
+            let problems = problems_of(&format!("shard = 1\n{line}\n"));
+            assert!(problems[0].starts_with("walpost.toml:2: ") && problems[0].contains(cause), "{problems:?}");
         }
+    }
+
+    #[test]
+    fn a_relative_path_of_a_property_starts_at_the_directory_of_the_file() {
+        // The working directory has this file, and the other directory does not.
+        let text = "[kafka.properties]\nssl.ca.location = \"Cargo.toml\"";
+        let file = parse(text, Path::new("/etc/walpost/walpost.toml"), &mut Vec::new()).unwrap();
+        assert_eq!(file.entries[0].raw.joined().unwrap(), "/etc/walpost/Cargo.toml");
     }
 
     #[test]

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::normalize::fold;
 use super::problem::nearest;
+use super::suggestions::fold;
 use super::{Secret, WindowLimits, redact, settings};
 
 pub(crate) mod direct;
@@ -23,7 +23,7 @@ pub(crate) const PROTOCOL: &str = "security.protocol";
 /// The property that names the endpoint for OIDC tokens.
 pub(crate) const TOKEN_ENDPOINT: &str = "sasl.oauthbearer.token.endpoint.url";
 
-/// Pairs of an alias and its canonical name. Properties are stored only under the canonical name, so that one of
+/// librdkafka's aliases, each with its canonical name. Properties are stored only under the latter, so that one of
 /// walpost's defaults cannot conflict with a user's value under the alias.
 const ALIASES: &[(&str, &str)] = &[
     ("metadata.broker.list", "bootstrap.servers"),
@@ -106,7 +106,7 @@ pub(super) const OWNED: &[(&str, &str)] = &[
     ("builtin.features", "this property only reports how librdkafka was built"),
 ];
 
-/// Common short names for properties, in folded form.
+/// The names that other clients have for properties, in folded form. They serve only for suggestions.
 const SHORT: &[(&str, &str)] = &[
     ("username", "sasl.username"),
     ("user", "sasl.username"),
@@ -121,24 +121,37 @@ const SHORT: &[(&str, &str)] = &[
     ("sslkeyfile", "ssl.key.location"),
 ];
 
-/// Returns the canonical name for any spelling, such as `linger.ms`, `LINGER_MS` or `kafka.linger.ms`. Returns `None`
-/// if librdkafka has no such property.
+/// Returns the canonical name of a property, or `None` if librdkafka has no such property.
 pub(crate) fn canonical(name: &str) -> Option<&'static str> {
-    let folded = fold(name);
-    let folded = ["kafka", "properties", "producer"]
-        .into_iter()
-        .fold(folded.as_str(), |rest, section| rest.strip_prefix(section).unwrap_or(rest));
-    let exact = all_names().find(|known| *known == name);
-    let known = exact.or_else(|| all_names().find(|known| fold(known) == folded));
-    let known = known.or_else(|| SHORT.iter().find(|(short, _)| *short == folded).map(|(_, name)| *name))?;
+    let known = all_names().find(|known| *known == name)?;
     Some(ALIASES.iter().find(|(alias, _)| *alias == known).map_or(known, |(_, canonical)| canonical))
+}
+
+/// Returns the canonical name of the property that a variable such as `WALPOST_KAFKA_LINGER_MS` sets.
+pub(crate) fn of_variable(name: &str) -> Option<&'static str> {
+    canonical(all_names().find(|known| variable(known) == name)?)
 }
 
 /// Returns the secret property to which a name such as `sasl.password_file` refers.
 pub(crate) fn of_secret_file(name: &str) -> Option<&'static str> {
-    let lower = name.to_ascii_lowercase();
-    let end = ["_file", ".file", "-file"].into_iter().find(|end| lower.ends_with(end))?;
-    canonical(&name[..name.len() - end.len()]).filter(|property| is_secret(property))
+    canonical(name.strip_suffix("_file")?).filter(|property| is_secret(property))
+}
+
+/// Returns the right spelling of a name such as `LINGER_MS`, `kafka.linger.ms` or `password.file`, for an error.
+pub(crate) fn meant(name: &str) -> Option<String> {
+    let folded = fold(name);
+    let folded = ["kafka", "properties", "producer"]
+        .into_iter()
+        .fold(folded.as_str(), |rest, section| rest.strip_prefix(section).unwrap_or(rest));
+    let property = |folded: &str| {
+        let short = SHORT.iter().find(|(short, _)| *short == folded).map(|(_, name)| *name);
+        canonical(short.or_else(|| all_names().find(|known| fold(known) == folded))?)
+    };
+    if let Some(property) = property(folded) {
+        return Some(property.to_owned());
+    }
+    let secret = property(folded.strip_suffix("file")?).filter(|property| is_secret(property))?;
+    Some(format!("{secret}_file"))
 }
 
 /// Returns whether the property with this canonical name is a secret.
@@ -208,13 +221,16 @@ pub(crate) fn queue_below_window(
 
 /// Returns whether a name is so close to a property's name that it cannot be a secret.
 pub(crate) fn is_like_one(name: &str) -> bool {
-    nearest(name, passed_on().chain(java::names())).is_some()
+    meant(name).is_some() || nearest(name, passed_on().chain(java::names())).is_some()
 }
 
 /// Returns the error message for an unknown property.
 pub(crate) fn unknown(name: &str) -> String {
     if let Some(setting) = settings::find(&format!("kafka.{name}")) {
         return format!("{name} is not a librdkafka property; set {} or {}", setting.key, setting.variable());
+    }
+    if let Some(meant) = meant(name) {
+        return format!("{name:?} is not a librdkafka property; did you mean {meant}?");
     }
     let wrong = format!("{} is not a librdkafka property", redact::name(name, passed_on().chain(java::names())));
     if let Some(instead) = java::instead(name) {
@@ -391,21 +407,27 @@ mod tests {
     }
 
     #[test]
-    fn all_spellings_of_a_property_have_one_canonical_name() {
+    fn a_property_has_one_spelling_and_one_variable() {
         for name in all_names() {
-            assert_eq!(canonical(&name.to_ascii_uppercase().replace('.', "_")), canonical(name), "{name}");
-            assert_eq!(canonical(&format!("kafka.{}", name.to_uppercase())), canonical(name), "{name}");
+            assert_eq!(of_variable(&variable(name)), canonical(name), "{name}");
         }
-        assert_eq!(canonical("lingerMs"), Some("linger.ms"));
-        assert_eq!(canonical("password"), Some("sasl.password"));
-        assert_eq!(of_secret_file("SASL_PASSWORD_FILE"), Some("sasl.password"));
+        assert_eq!(of_secret_file("sasl.password_file"), Some("sasl.password"));
+        for (wrong, right) in [
+            ("lingerMs", "linger.ms"),
+            ("kafka.LINGER_MS", "linger.ms"),
+            ("password", "sasl.password"),
+            ("sasl.password.file", "sasl.password_file"),
+        ] {
+            assert_eq!(canonical(wrong).or(of_secret_file(wrong)), None);
+            assert!(unknown(wrong).ends_with(&format!("did you mean {right}?")), "{wrong}");
+        }
     }
 
     #[test]
     fn an_incomplete_login_is_refused_with_the_missing_property() {
         let problem = |text: &str| {
             let pairs = text.split_ascii_whitespace().map(|pair| pair.split_once('=').unwrap());
-            let name = |name: &str| canonical(name).unwrap().to_owned();
+            let name = |name: &str| meant(name).unwrap();
             login(&pairs.map(|(key, value)| (name(key), Secret::new(value))).collect()).map(|(name, _)| name)
         };
         let login = "username=u password=p";

@@ -1,16 +1,15 @@
-//! Removes the quotes, whitespace and encodings that editors, shells, Docker and Kubernetes leave around a value. The
-//! values from all sources pass through this module. Only [`file()`] performs I/O.
+//! Removes the whitespace and the pair of quotes that Docker and Kubernetes leave around a value, and splits lists. It
+//! repairs nothing else: a value that can be read in two ways is rejected. This module does no I/O.
 
-use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// Pairs of opening and closing quotes, including the typographic ones that editors and chat programs substitute.
-const QUOTES: [(char, char); 6] = [('"', '"'), ('\'', '\''), ('“', '”'), ('„', '“'), ('‘', '’'), ('«', '»')];
+use super::redact;
+
+const QUOTES: [char; 2] = ['"', '\''];
 
 /// Returns whether a character is whitespace, a byte order mark or a DOS end-of-file mark.
 fn is_blank(character: char) -> bool {
-    character.is_whitespace() || matches!(character, '\0' | '\u{1a}' | '\u{200b}' | '\u{feff}')
+    character.is_whitespace() || matches!(character, '\u{1a}' | '\u{200b}' | '\u{feff}')
 }
 
 pub(crate) fn trim(text: &str) -> &str {
@@ -24,169 +23,125 @@ pub(crate) fn clean(text: &str) -> &str {
 }
 
 /// Returns the text inside a pair of surrounding quotes.
-fn quoted(text: &str) -> Option<&str> {
-    let between = |(open, close)| text.strip_prefix(open)?.strip_suffix(close).filter(|inside| !inside.contains(close));
+pub(crate) fn quoted(text: &str) -> Option<&str> {
+    let between = |quote| text.strip_prefix(quote)?.strip_suffix(quote).filter(|inside| !inside.contains(quote));
     QUOTES.into_iter().find_map(between)
 }
 
-/// Removes a trailing comment, as in `shop # the shop`, which `docker --env-file` keeps. A quoted value is left intact,
-/// and so are SQL's operators `#>`, `#>>` and `#-` and its string constants.
-pub(crate) fn without_comment(text: &str) -> &str {
-    let text = trim(text);
-    if quoted(text).is_some() {
-        return text;
+/// Rejects a value in typographic quotes, which an editor has probably substituted for plain ones.
+pub(crate) fn check_quotes(text: &str) -> Result<(), String> {
+    let is_typographic = |character| matches!(character, '\u{2018}'..='\u{201f}' | '«' | '»');
+    let text = clean(text);
+    if text.starts_with(is_typographic) && text.ends_with(is_typographic) {
+        return Err("is enclosed in typographic quotes; remove them, or replace them with plain quotes".to_owned());
     }
-    let comment = text.match_indices('#').find(|(at, _)| {
-        let (before, after) = (&text[..*at], &text[at + 1..]);
+    Ok(())
+}
+
+/// Rejects a variable that may end with a comment, as in `shop # the shop`, which `docker --env-file` keeps. A quoted
+/// value has no comment, and neither have SQL's operators `#>`, `#>>` and `#-` and its string constants.
+pub(crate) fn check_comment(text: &str) -> Result<(), &'static str> {
+    let text = trim(text);
+    let may_begin_comment = |(at, _): (usize, &str)| {
+        let (before, after) = (&text[..at], &text[at + 1..]);
         let is_in_constant = before.matches('\'').count() % 2 == 1 && after.contains('\'');
         before.ends_with(is_blank) && !after.starts_with(['>', '-']) && !is_in_constant
-    });
-    comment.map_or(text, |(at, _)| trim(&text[..at]))
+    };
+    if quoted(text).is_none() && text.match_indices('#').any(may_begin_comment) {
+        return Err(
+            "contains a `#` after a space; remove the comment, or put the whole value in quotes if the `#` is part of it",
+        );
+    }
+    Ok(())
 }
 
 /// Extracts a secret, or returns the reason why the input is ambiguous. A quoted secret keeps the whitespace at its
 /// ends.
 pub(crate) fn secret(text: &str) -> Result<&str, &'static str> {
     let text = trim(text);
-    if text.contains("-----BEGIN ") {
-        return Ok(text);
-    }
-    let text = of_env_file(text).unwrap_or(text);
     if let Some(inside) = quoted(text) {
         return Ok(inside);
+    }
+    if text.contains("-----BEGIN ") {
+        return Ok(text);
     }
     if text.contains(['\n', '\r']) {
         return Err("contains a line break, but a secret must be a single line");
     }
-    let scheme = text.split_once("://").map(|(scheme, _)| scheme);
-    if scheme.is_some_and(names_postgres) {
-        return Ok(without_comment(text));
-    }
-    // Any other secret may contain a URL too. It is not cut at a `#`, and may have any form.
-    if scheme.is_none() && serde_json::from_str::<serde_json::Map<String, serde_json::Value>>(text).is_ok() {
-        return Err("is a JSON object; use only the field that contains the secret");
-    }
-    if let [_, port, _, _, _] = text.split(':').collect::<Vec<_>>().as_slice()
-        && scheme.is_none()
-        && (*port == "*" || port.parse::<u16>().is_ok())
-    {
-        return Err("is a line of a .pgpass file; use only the password, or set PGPASSFILE to that file");
-    }
-    match text.contains(" # ") {
-        true => Err(
+    if text.contains(" # ") {
+        return Err(
             "contains ` # `; remove the comment, or put the value in quotes if these characters are part of the secret",
-        ),
-        false => Ok(text),
+        );
     }
-}
-
-/// Returns whether the scheme of a URL denotes Postgres, as do `postgresql+psycopg`, `pdo_pgsql` and `ecto`.
-pub(crate) fn names_postgres(scheme: &str) -> bool {
-    const PARTS: [&str; 7] = ["postgre", "postgis", "pgsql", "psql", "timescale", "psycopg", "asyncpg"];
-    const NAMES: [&str; 5] = ["pg", "pgx", "pgx4", "pgx5", "ecto"];
-    let name = scheme.split('+').next().unwrap_or_default().to_ascii_lowercase();
-    NAMES.contains(&name.as_str()) || PARTS.iter().any(|part| name.contains(part))
-}
-
-/// Extracts the value from a line of an `.env` file, such as `POSTGRES_PASSWORD=...`.
-fn of_env_file(text: &str) -> Option<&str> {
-    const LAST: [&str; 7] = ["URL", "URI", "DSN", "PASSWORD", "SECRET", "TOKEN", "PASSPHRASE"];
-    let (name, value) = text.strip_prefix("export ").unwrap_or(text).split_once('=')?;
-    let is_name = name.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
-    // A value that ends with `==` is base64 and not an assignment.
-    (is_name && !value.trim_matches('=').is_empty() && LAST.iter().any(|last| name.ends_with(last)))
-        .then(|| trim(value))
-}
-
-/// Removes case and punctuation from a name, so that `on-poison`, `onPoison` and `ON_POISON` are equal.
-pub(crate) fn fold(name: &str) -> String {
-    name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
-}
-
-/// Splits a list such as `a,b` or `["a", "b"]`. `separators` are accepted in addition to commas, and empty items are
-/// ignored. A separator inside a string constant, as in `status = 'a,b'` or `body->>'a,b'`, belongs to its item.
-pub(crate) fn items(text: &str, separators: &[char]) -> Vec<String> {
-    if let Ok(items) = serde_json::from_str::<Vec<String>>(text) {
-        return items;
+    // The path would otherwise become the secret, and an admin server's token would be easy to guess.
+    if text.starts_with("file://") {
+        return Err(
+            "begins with file://; to read a secret from a file, append _FILE to the variable or _file to the key, and \
+             give the path alone",
+        );
     }
-    // `[::1]` is an address.
-    let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
-    let text = inside.filter(|inside| !inside.contains(['[', ']', ':']) || inside.contains('"')).unwrap_or(text);
+    Ok(text)
+}
+
+/// Splits a list such as `a,b`. The notations of other programs are rejected, because they would be one odd item.
+pub(crate) fn list(text: &str) -> Result<Vec<&str>, String> {
+    let items = split(text)?;
+    let has_semicolon = |item: &&str| item.split(QUOTES).step_by(2).any(|unquoted| unquoted.contains(';'));
+    if text.starts_with('[') || items.iter().any(has_semicolon) {
+        return Err("must be a list in the form a,b, without brackets or semicolons".to_owned());
+    }
+    Ok(items)
+}
+
+/// Splits a map such as `a=b,c=d`. Quotes around a value let it contain a comma.
+pub(crate) fn members(text: &str) -> Result<Vec<(String, String)>, String> {
+    if text.starts_with(['{', '[']) {
+        return Err("must be pairs in the form a=1,b=2, without braces or brackets".to_owned());
+    }
+    let mut members = Vec::new();
+    for (item, number) in split(text)?.into_iter().zip(1..) {
+        let (name, value) =
+            clean(item).split_once('=').ok_or_else(|| format!("item {number} is not of the form name=value"))?;
+        [item, name, value].into_iter().try_for_each(check_quotes).map_err(|wrong| format!("item {number} {wrong}"))?;
+        members.push((clean(name).to_owned(), clean(value).to_owned()));
+    }
+    Ok(members)
+}
+
+/// Splits at commas, and omits empty items. A comma inside a string constant, as in `status = 'a,b'` or
+/// `body->>'a,b'`, belongs to its item.
+fn split(text: &str) -> Result<Vec<&str>, String> {
     let mut items = Vec::new();
     let mut start = 0;
-    for (at, separator) in text.match_indices(|c: char| matches!(c, ',' | '\n') || separators.contains(&c)) {
-        if !(ends_inside_constant(&text[start..at]) && text[at..].contains('\'')) {
-            items.push(&text[start..at]);
-            start = at + separator.len();
+    for (at, _) in text.match_indices(',') {
+        let is_inside = |quote| ends_inside_constant(&text[start..at], quote) && text[at..].contains(quote);
+        if !QUOTES.into_iter().any(is_inside) {
+            items.push(trim(&text[start..at]));
+            start = at + 1;
         }
     }
-    items.push(&text[start..]);
-    items.into_iter().map(clean).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    items.push(trim(&text[start..]));
+    items.retain(|item| !item.is_empty());
+    match items.iter().find_map(|item| redact::first(item, |character| matches!(character, '\n' | '\r'))) {
+        Some(found) => Err(format!("has an item with {found}; separate the items with commas")),
+        None => Ok(items),
+    }
 }
 
 /// Returns whether `text` ends inside a string constant. A constant must follow `=` or an arrow, which distinguishes
 /// its opening quote from an apostrophe.
-fn ends_inside_constant(text: &str) -> bool {
-    let opening = text.match_indices('\'').find(|(at, _)| trim(&text[..*at]).ends_with(['=', '>']));
-    opening.is_some_and(|(at, _)| text[at..].matches('\'').count() % 2 == 1)
-}
-
-/// Splits a map such as `a=b,c=d` or `{"a": "b"}`.
-pub(crate) fn members(text: &str) -> Result<Vec<(String, String)>, String> {
-    if let Ok(members) = serde_json::from_str::<BTreeMap<String, String>>(text) {
-        return Ok(members.into_iter().collect());
-    }
-    let text = text.strip_prefix('{').and_then(|text| text.strip_suffix('}')).unwrap_or(text);
-    let member = |(index, item): (usize, &String)| match item.split_once('=') {
-        Some((name, value)) => Ok((clean(name).to_owned(), clean(value).to_owned())),
-        None => Err(format!("item {} is not of the form name=value", index + 1)),
-    };
-    items(text, &[]).iter().enumerate().map(member).collect()
+fn ends_inside_constant(text: &str, quote: char) -> bool {
+    let opening = text.match_indices(quote).find(|(at, _)| trim(&text[..*at]).ends_with(['=', '>']));
+    opening.is_some_and(|(at, _)| text[at..].matches(quote).count() % 2 == 1)
 }
 
 /// Converts a setting's value to a path, and resolves a relative path against `base`.
 pub(crate) fn path(text: &str, base: &Path) -> PathBuf {
     let text = clean(text);
-    let text = text.strip_prefix("file://").unwrap_or(text);
     match (text.strip_prefix("~/"), std::env::home_dir()) {
         (Some(rest), Some(home)) => home.join(rest),
         _ => base.join(text),
     }
-}
-
-/// Reads a text file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell and Notepad save it.
-pub(crate) fn file(path: &Path, limit: u64) -> io::Result<String> {
-    decode(crate::files::read_limited(path, limit)?)
-}
-
-/// Decodes the bytes of a text file in the same way as [`file()`].
-pub(crate) fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes[2..].as_chunks::<2>();
-        let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>());
-        text.ok()
-            .filter(|_| rest.is_empty())
-            .ok_or_else(|| wrong("the file has a UTF-16 byte order mark, but is not valid UTF-16".to_owned()))
-    };
-    match bytes.as_slice() {
-        [0xff, 0xfe, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => utf16(u16::from_be_bytes),
-        [first, 0, ..] if *first != 0 => {
-            Err(wrong("the file is UTF-16 without a byte order mark; save it as UTF-8".to_owned()))
-        }
-        _ => {
-            let text = String::from_utf8(bytes).map_err(|error| {
-                let valid = error.utf8_error().valid_up_to();
-                let line = error.as_bytes()[..valid].iter().filter(|byte| **byte == b'\n').count() + 1;
-                wrong(format!("line {line} is not valid UTF-8; save the file as UTF-8"))
-            })?;
-            Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
-        }
-    }
-}
-
-fn wrong(text: String) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, text)
 }
 
 #[cfg(test)]
@@ -194,110 +149,75 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stray_characters_around_a_value_are_removed() {
-        for written in [
-            "shop",
-            " shop ",
-            "shop\n",
-            "shop\r\n\n",
-            "\u{feff}shop",
-            "\"shop\"",
-            "'shop'",
-            "\" shop \"",
-            "“shop”",
-            "shop\u{a0}",
-            "\u{feff}\"shop\"\r\n",
-        ] {
+    fn whitespace_and_one_pair_of_plain_quotes_are_removed() {
+        for written in
+            ["shop", " shop ", "shop\r\n\n", "\"shop\"", "'shop'", "\" shop \"", "shop\u{a0}", "\u{feff}\"shop\"\r\n"]
+        {
             assert_eq!(clean(written), "shop", "{written:?}");
         }
-        for kept in ["o'clock", "\"a\",\"b\"", "it's 'one'", "\""] {
-            assert_eq!(clean(kept), kept);
+        for kept in ["o'clock", "\"a\",\"b\"", "it's 'one'", "\"", "it’s “one”"] {
+            assert_eq!((clean(kept), check_quotes(kept)), (kept, Ok(())));
+        }
+        for unclear in ["“shop”", "„shop“", " ‘shop’", "«shop»"] {
+            assert!(check_quotes(unclear).is_err(), "{unclear}");
         }
     }
 
     #[test]
-    fn a_comment_is_removed_unless_it_is_quoted() {
-        for written in ["shop # note", "shop\t#note", "\"shop\" # note", "shop #"] {
-            assert_eq!(clean(without_comment(written)), "shop", "{written:?}");
+    fn what_may_be_a_comment_is_rejected_unless_it_is_quoted() {
+        for unclear in ["shop # note", "shop\t#note", "\"shop\" # note", "shop #", "flags # 1 = 0"] {
+            assert!(check_comment(unclear).is_err(), "{unclear:?}");
         }
-        assert_eq!(clean(without_comment("a#b")), "a#b");
-        for sql in ["payload #>> '{a}' = 'x'", "payload #- '{a}'", "kind = 'order #1'"] {
-            assert_eq!(without_comment(sql), sql);
-            assert_eq!(without_comment(&format!("{sql} # note")), sql);
+        for clear in ["a#b", "\"a # b\"", "payload #>> '{a}' = 'x'", "payload #- '{a}'", "kind = 'order #1'"] {
+            assert_eq!(check_comment(clear), Ok(()), "{clear}");
+            assert!(check_comment(&format!("{clear} # note")).is_err(), "{clear}");
         }
-        assert_eq!(clean(without_comment("\"a # b\"")), "a # b");
     }
 
     #[test]
-    fn only_extraneous_characters_are_removed_from_a_secret() {
-        for written in [
-            "hunter2",
-            "hunter2\r\n\n",
-            "\u{feff}hunter2",
-            "\"hunter2\"",
-            "POSTGRES_PASSWORD=hunter2",
-            "export DB_PASSWORD='hunter2'\n",
-        ] {
+    fn a_secret_may_have_any_shape() {
+        for written in ["hunter2", "hunter2\r\n\n", "\u{feff}hunter2", "\"hunter2\""] {
             assert_eq!(secret(written), Ok("hunter2"), "{written:?}");
         }
-        for kept in ["a b", "a=b==", "AB=", "a#b", "it's", "a://b #c", "{\"url\": \"https://h\"}", "a:1:b://c:d"] {
+        for kept in
+            ["a b", "a=b==", "a#b", "it's", "a://b #c", "TOKEN=abc", "«abc»", "“abc”", "a:1:b:c:d", "{\"a\": \"b\"}"]
+        {
             assert_eq!(secret(kept), Ok(kept));
         }
         assert_eq!(secret("\" a # b \""), Ok(" a # b "));
-        for url in ["postgres://h/d", "ecto://h/d", "jdbc:postgresql://h/d"] {
-            assert_eq!(secret(&format!("{url} # note")), Ok(url));
-        }
+        assert_eq!(secret("'file://a'"), Ok("file://a"));
         let pem = "-----BEGIN PRIVATE KEY-----\nx\n-----END PRIVATE KEY-----";
         assert_eq!(secret(&format!("{pem}\n")), Ok(pem));
-        for unclear in [
-            "hunter2\nhunter3",
-            "hunter2 # note",
-            "a://b # c",
-            "{\"username\": \"u\", \"password\": \"hunter2\"}",
-            "*:*:*:relay:hunter2",
-        ] {
+        for unclear in ["hunter2\nhunter3", "hunter2 # note", "postgres://h/d # note", "file:///run/secrets/a"] {
             assert!(secret(unclear).is_err(), "{unclear}");
         }
     }
 
     #[test]
-    fn a_list_accepts_any_separator() {
-        for written in ["a,b", " a , b ,", "a,,b", "[\"a\", \"b\"]", "[a, b]", "['a','b']", "\"a\",'b'", "a\nb"] {
-            assert_eq!(items(written, &[]), ["a", "b"], "{written:?}");
+    fn only_a_comma_separates_items() {
+        for written in ["a,b", " a , b ,", "a,,b", "a,\nb"] {
+            assert_eq!(list(written).unwrap(), ["a", "b"], "{written:?}");
         }
-        assert_eq!(items("a; b", &[';']), ["a", "b"]);
+        for foreign in ["[\"a\", \"b\"]", "[a, b]", "a\nb", "a; b"] {
+            assert!(list(foreign).is_err(), "{foreign:?}");
+        }
         let header = [("type".to_owned(), "text/html; charset=utf-8".to_owned()), ("b".to_owned(), "c".to_owned())];
         assert_eq!(members("type=text/html; charset=utf-8, b='c'").unwrap(), header);
-        assert_eq!(members("{\"b\": \"c\"}").unwrap(), header[1..]);
+        for foreign in ["{\"b\": \"c=\"}", "{a=b}", "a=b\nc=d", "a=“b”"] {
+            assert!(members(foreign).is_err(), "{foreign:?}");
+        }
         assert!(members("a=b,hunter2").unwrap_err().contains("item 2"));
     }
 
     #[test]
     fn a_separator_inside_a_string_constant_does_not_split_the_item() {
         for item in ["status = 'a,b'", "status='it''s, here; now'", "body->'a'->>'b,c'"] {
-            assert_eq!(items(&format!("{item}, {item};x"), &[';']), [item, item, "x"]);
+            assert_eq!(list(&format!("{item}, {item},x")).unwrap(), [item, item, "x"]);
         }
         let pairs = |text: &str| Vec::from_iter(members(text).unwrap().into_iter().map(|(_, value)| value));
         assert_eq!(pairs("accept='a,b',c=d"), ["a,b", "d"]);
+        assert_eq!(pairs("a=\"x,b=y\""), ["x,b=y"]);
         assert_eq!(pairs("a=it's,b=o'clock"), ["it's", "o'clock"]);
         assert_eq!(pairs("a='90s,b=c"), ["'90s", "c"]);
-    }
-
-    #[test]
-    fn windows_file_encodings_are_decoded() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("file");
-        let read = |bytes: &[u8]| {
-            std::fs::write(&path, bytes).unwrap();
-            file(&path, 100)
-        };
-        let utf16: Vec<u16> = "\u{feff}é\r\n".encode_utf16().collect();
-        let little = utf16.iter().flat_map(|unit| unit.to_le_bytes());
-        let big = utf16.iter().flat_map(|unit| unit.to_be_bytes());
-        assert_eq!(read(&little.collect::<Vec<_>>()).unwrap(), "é\r\n");
-        assert_eq!(read(&big.collect::<Vec<_>>()).unwrap(), "é\r\n");
-        assert_eq!(read("\u{feff}é".as_bytes()).unwrap(), "é");
-        assert!(read(b"a\nb\xe9").unwrap_err().to_string().contains("line 2 is not valid UTF-8"));
-        assert!(read(&[0xff, 0xfe, 0x41]).is_err());
     }
 }

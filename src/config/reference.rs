@@ -38,16 +38,16 @@ Each entry on this page gives a setting's key and its default, followed in paren
   row, walpost uses the first entry in the list that has a value. For example, `["body", "payload"]` uses `payload` if
   the column `body` is missing or NULL. `columns.published_at` has [its own syntax](tables.md#the-published-mark).
 - A duration other than 0 needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit,
-  as in `32MiB` or `64MB`.
+  as in `32MiB` or `64MB`. Other numbers, including those of librdkafka's properties, have only digits.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can
   also use a TOML array or table.
 
 ### Values with spaces, quotes or `#`
 
-- walpost removes whitespace and one pair of quotes from around a value. In `postgres.table`, it keeps double quotes,
-  because they are SQL syntax.
-- In the environment variable of a setting that is not a secret, a `#` after a space starts a comment. To keep the `#`,
-  enclose the whole value in quotes. SQL strings and the operators `#>`, `#>>` and `#-` are never treated as comments.
+- walpost removes whitespace and one pair of quotes from around a value. In `postgres.table` and `route.row_filter`, it
+  keeps the double quotes around a name, because they are SQL syntax.
+- In the environment variable of a setting that is not a secret, a `#` after a space is an error, because it looks like
+  a comment. To keep it, enclose the whole value in quotes. SQL strings and `#>`, `#>>` and `#-` need no such quotes.
 - walpost trims spaces from the ends of a password, and rejects a password that contains a `#` between two spaces,
   because that looks like a comment. To keep the spaces or the `#`, enclose the password in quotes, which walpost
   removes. In the file, these quotes go inside TOML's own quotes: `password = "'a # b'"`.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use super::{normalize, redact};
-use crate::files::SECRET_BYTES_MAX;
+use crate::files::{SECRET_BYTES_MAX, read_text};
 
 /// A value that is never printed. Its `Debug` and `Display` implementations show `***`.
 #[derive(Clone, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl SecretSource {
             SecretSource::Value(secret) => return Ok(secret.clone()),
             SecretSource::File(path) => path,
         };
-        let text = normalize::file(path, SECRET_BYTES_MAX)
+        let text = read_text(path, SECRET_BYTES_MAX)
             .map_err(|source| SecretFileError::Unreadable { path: path.clone(), source })?;
         match normalize::secret(&text) {
             Ok("") => Err(SecretFileError::Empty { path: path.clone() }),

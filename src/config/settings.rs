@@ -324,7 +324,10 @@ pub static SETTINGS: &[Setting] = &[
     .default("stop"),
     Setting::new(
         "route.row_filter",
-        text!(printable, main.row_filter),
+        Kind::Sql(|c, text| {
+            c.main.row_filter = values::condition(text)?;
+            Ok(c.main.row_filter.clone())
+        }),
         "A SQL condition that selects the rows to publish. `walpost setup` adds it to the publication, which requires \
          Postgres 15 or later",
     )

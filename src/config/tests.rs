@@ -5,6 +5,7 @@ use super::settings::{Kind, SETTINGS, Setting, find};
 use super::*;
 
 mod secrets;
+mod written;
 
 /// Returns a value other than the default, in the syntax of a variable and in that of the file.
 fn other_value(setting: &Setting) -> (&'static str, &'static str) {
@@ -17,6 +18,7 @@ fn other_value(setting: &Setting) -> (&'static str, &'static str) {
         (_, "shard") => ("7", "7"),
         (_, "traces.endpoint") => ("http://other:4318", "\"http://other:4318\""),
         (_, "prune.older_than") => ("7d", "\"7d\""),
+        (_, "route.row_filter") => ("other = 1", "\"other = 1\""),
         (Kind::Text(_) | Kind::Sql(_), _) => ("other", "\"other\""),
         (Kind::Secret(_), _) => ("host=other password=hunter2", "\"host=other password=hunter2\""),
         (Kind::Integer { .. }, _) => ("77", "77"),
@@ -111,29 +113,22 @@ fn every_setting_is_taken_from_the_file_the_environment_and_its_flag() {
     }
 }
 
-/// `docker --env-file` keeps quotes and comments, Kubernetes secrets end with a line break, and Windows files end with
-/// a carriage return.
+/// `docker --env-file` keeps quotes, Kubernetes secrets end with a line break, and Windows files end with a carriage
+/// return.
 #[test]
-fn stray_characters_around_a_value_are_ignored() {
+fn stray_characters_around_a_value_are_ignored_and_a_comment_is_refused() {
     for setting in SETTINGS {
         let (text, _) = other_value(setting);
         let variable = setting.variable();
         let expected = everything(&from_environment([(&variable, text)]).unwrap().settings);
         let quoted = format!("\"{text}\"");
-        for written in [
-            &quoted,
-            &format!("'{text}'"),
-            &format!(" {text}\r\n"),
-            &format!("\u{feff}{text}\n\n"),
-            &format!("{text} # note"),
-        ] {
-            if setting.is_secret() && written.ends_with('e') {
-                continue;
-            }
+        for written in [&quoted, &format!("'{text}'"), &format!(" {text}\r\n"), &format!("\u{feff}{text}\n\n")] {
             let loaded = from_environment([(&variable, written)])
                 .unwrap_or_else(|errors| panic!("{variable}={written:?}: {errors}"));
             assert_eq!(everything(&loaded.settings), expected, "{variable}={written:?}");
         }
+        let commented = problems(from_environment([(&variable, &format!("{text} # note"))]));
+        assert!(commented[0].starts_with(&*variable) && commented[0].contains("comment"), "{commented:?}");
         if setting.flag.is_some() {
             assert_eq!(everything(&from_flag(setting.key, &quoted).unwrap().settings), expected, "{}", setting.key);
         }
@@ -309,7 +304,7 @@ fn an_invalid_value_is_reported_with_the_expected_type_or_range() {
         ("name = 5", "put it in quotes"),
         ("[window]\nmessages = 10000001", "1 to 10000000"),
         ("[window]\nbytes = 5", "1MiB to 1GiB"),
-        ("[window]\nbytes = \"32M\"", "32MiB or 32MB"),
+        ("[window]\nbytes = \"32 megs\"", "32MiB, 64MB"),
         ("[window]\nbytes = true", "a size"),
         ("[shutdown]\ntimeout = 25", "25s or 25ms"),
         ("[feedback]\ninterval = \"5ms\"", "10ms to 1h"),

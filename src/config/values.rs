@@ -2,43 +2,38 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use super::normalize::{self, fold};
 use super::problem::{alternatives, nearest};
-use super::{TopicsCreate, amounts, redact};
+use super::suggestions::fold;
+use super::{TopicsCreate, amounts, normalize, redact};
 use crate::names::{TableName, TablePattern};
 
-/// Returns the entry of `names` that matches `text`, or an error that lists them.
+/// Returns the entry of `names` that matches `text` in any letter case, or an error that lists them.
 pub(crate) fn choice<'a>(text: &str, names: impl Iterator<Item = &'a str> + Clone) -> Result<&'a str, String> {
-    let exact = names.clone().find(|name| *name == text);
-    if let Some(name) = exact.or_else(|| names.clone().find(|name| fold(name) == fold(text))) {
+    if let Some(name) = names.clone().find(|name| name.eq_ignore_ascii_case(text)) {
         return Ok(name);
     }
     Err(none_of(text, &format!("one of {}", alternatives(names.clone())), names))
 }
 
 /// Returns the error for an unexpected value. It quotes the value only if that resembles one of `names`.
-fn none_of<'a>(text: &str, expected: &str, names: impl Iterator<Item = &'a str>) -> String {
-    match nearest(&text.to_lowercase(), names) {
+fn none_of<'a>(text: &str, expected: &str, names: impl Iterator<Item = &'a str> + Clone) -> String {
+    let same = names.clone().find(|name| fold(name) == fold(text));
+    match same.or_else(|| nearest(&text.to_lowercase(), names)) {
         Some(name) => format!("{text:?} is not {expected}; did you mean {name}?"),
         None => format!("{} is not {expected}", redact::value(text)),
     }
 }
 
-/// Parses a boolean, and also accepts words such as `yes` and `off`.
+/// Parses `true` or `false`.
 pub(crate) fn switch(text: &str) -> Result<bool, String> {
-    match text.to_ascii_lowercase().as_str() {
-        "true" | "yes" | "on" | "y" | "t" | "1" | "enabled" | "enable" => Ok(true),
-        "false" | "no" | "off" | "n" | "f" | "0" | "disabled" | "disable" => Ok(false),
-        lower => choice(lower, ["true", "false"].into_iter()).map(|name| name == "true"),
-    }
+    choice(text, ["true", "false"].into_iter()).map(|name| name == "true")
 }
 
 /// Parses `off`, an IP address with a port, `localhost:9464`, or `:9464` for all IPv4 interfaces.
 pub(crate) fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
-    if matches!(switch(text), Ok(false)) && text != "0" || fold(text) == "none" {
+    if text.eq_ignore_ascii_case("off") {
         return Ok(None);
     }
-    let text = text.strip_prefix("http://").map_or(text, |address| address.trim_end_matches('/'));
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(Some(address));
     }
@@ -49,7 +44,7 @@ pub(crate) fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
     let (host, port) = text.rsplit_once(':').ok_or_else(wrong)?;
     let port: u16 = port.parse().map_err(|_| wrong())?;
     match host.to_ascii_lowercase().as_str() {
-        "" | "*" => Ok(Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port))),
+        "" => Ok(Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port))),
         "localhost" => Ok(Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port))),
         _ => Err(wrong()),
     }
@@ -58,9 +53,9 @@ pub(crate) fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
 /// Parses `broker`, `never`, or a value such as `partitions=6,replication=3`.
 pub(crate) fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     const FORM: &str = "broker, never or partitions=6,replication=3";
-    match fold(text).as_str() {
+    match text.to_ascii_lowercase().as_str() {
         "broker" => return Ok(TopicsCreate::Broker),
-        "never" | "false" => return Ok(TopicsCreate::Never),
+        "never" => return Ok(TopicsCreate::Never),
         _ => {}
     }
     if !text.contains('=') {
@@ -70,10 +65,10 @@ pub(crate) fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     let mut replication = None;
     for (name, value) in normalize::members(text)? {
         let number = |max: u16| amounts::integer(&value, 1, max.into()).map_err(|wrong| format!("{name}: {wrong}"));
-        let is_repeated = match fold(&name).as_str() {
+        let is_repeated = match name.as_str() {
             "partitions" => partitions.replace(u16::try_from(number(u16::MAX)?).unwrap_or(u16::MAX)).is_some(),
-            "replication" | "replicationfactor" if value == "-1" => replication.replace(-1).is_some(),
-            "replication" | "replicationfactor" => {
+            "replication" if value == "-1" => replication.replace(-1).is_some(),
+            "replication" => {
                 replication.replace(i16::try_from(number(i16::MAX.unsigned_abs())?).unwrap_or(i16::MAX)).is_some()
             }
             _ => return Err(none_of(&name, "partitions or replication", ["partitions", "replication"].into_iter())),
@@ -129,6 +124,25 @@ pub(crate) fn table_name(text: &str) -> Result<String, String> {
     }
 }
 
+/// Normalizes a condition in SQL syntax. Double quotes around a name are part of that syntax. Those around a comparison
+/// are removed, because `docker --env-file` keeps them.
+pub(crate) fn condition(text: &str) -> Result<String, String> {
+    let condition = match normalize::quoted(text) {
+        None => text,
+        Some(inside) if text.starts_with('\'') || inside.contains(['=', '<', '>', '\'', '(']) => {
+            normalize::trim(inside)
+        }
+        Some(inside) if inside.contains(char::is_whitespace) => {
+            return Err("can be a condition in quotes or the name of a column; remove the double quotes from a \
+                condition, or put the name in parentheses, as in (\"Is Public\")"
+                .to_owned());
+        }
+        Some(_) => text,
+    };
+    printable(condition)?;
+    Ok(condition.to_owned())
+}
+
 /// Validates a URL such as `http://collector:4318`.
 pub(crate) fn web_address(text: &str) -> Result<(), String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
@@ -160,25 +174,20 @@ pub(crate) fn header_name(text: &str) -> Result<(), String> {
 pub(crate) fn log_filter(text: &str) -> Result<String, String> {
     const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
     let mut directives = Vec::new();
-    for directive in normalize::items(text, &[';']) {
+    for directive in normalize::list(text)? {
         let (target, level) = match directive.rsplit_once('=') {
             Some((target, level)) if !target.is_empty() => (format!("{target}="), level),
-            None if directive.starts_with("walpost") => {
-                directives.push(directive);
+            None if directive.starts_with("walpost") && !directive.contains(char::is_whitespace) => {
+                directives.push(directive.to_owned());
                 continue;
             }
-            _ => (String::new(), directive.as_str()),
+            _ => (String::new(), directive),
         };
-        let lower = level.trim().to_ascii_lowercase();
-        let level = match lower.as_str() {
-            "warning" => "warn",
-            "none" => "off",
-            level => level,
-        };
-        if !LEVELS.contains(&level) {
+        let level = level.trim().to_ascii_lowercase();
+        if !LEVELS.contains(&level.as_str()) {
             let levels = alternatives(LEVELS);
             let expected = format!("a level ({levels}) or a list of directives such as walpost=debug,info");
-            return Err(none_of(level, &expected, LEVELS.into_iter()));
+            return Err(none_of(&level, &expected, LEVELS.into_iter()));
         }
         directives.push(format!("{target}{level}"));
     }
@@ -208,9 +217,8 @@ mod tests {
         assert_eq!(listen(":9464"), Ok(Some(([0, 0, 0, 0], 9464).into())));
         assert_eq!(listen("localhost:1"), Ok(Some(([127, 0, 0, 1], 1).into())));
         assert!(listen("[::1]:9464").is_ok_and(|address| address.is_some_and(|address| address.is_ipv6())));
-        assert_eq!(listen("*:9464"), listen(":9464"));
         assert_eq!(listen("OFF"), Ok(None));
-        for wrong in ["", "9464", "example.org:80", "127.0.0.1", ":", ":99999", "0"] {
+        for wrong in ["", "9464", "example.org:80", "127.0.0.1", ":", ":99999", "0", "no", "*:9464", "http://[::1]:1"] {
             assert!(listen(wrong).is_err(), "{wrong}");
         }
     }
@@ -256,22 +264,35 @@ mod tests {
         {
             assert!(log_filter(right).is_ok(), "{right}");
         }
-        assert_eq!(log_filter("WARNING,").as_deref(), Ok("warn"));
-        for wrong in ["inof", "hyper", "walpost=inof", "=info"] {
+        assert_eq!(log_filter("WARN,").as_deref(), Ok("warn"));
+        for wrong in ["inof", "warning", "walpost=debug;info", "walpost # all", "hyper", "walpost=inof", "=info"] {
             assert!(log_filter(wrong).is_err(), "{wrong}");
         }
         assert!(log_filter("walpost=debgu").unwrap_err().contains("did you mean debug?"));
     }
 
     #[test]
-    fn a_choice_accepts_any_letter_case_and_any_separator() {
-        for written in ["dead_letter", "dead-letter", "dead letter", "Dead_Letter", "deadLetter"] {
-            assert_eq!(choice(written, ["park", "dead_letter"].into_iter()), Ok("dead_letter"), "{written}");
+    fn a_choice_accepts_any_letter_case_but_no_other_spelling() {
+        let read = |text| choice(text, ["park", "dead_letter"].into_iter());
+        assert_eq!(read("Dead_Letter"), Ok("dead_letter"));
+        for written in ["dead-letter", "dead letter", "deadLetter"] {
+            assert!(read(written).unwrap_err().contains("did you mean dead_letter?"), "{written}");
         }
-        assert!(choice("dead", ["park", "dead_letter"].into_iter()).is_err());
-        assert!(["TRUE", "yes", "on", "1", "t"].into_iter().all(|text| switch(text) == Ok(true)));
-        assert!(["False", "no", "off", "0", "n"].into_iter().all(|text| switch(text) == Ok(false)));
+        assert_eq!((switch("TRUE"), switch("false")), (Ok(true), Ok(false)));
+        for foreign in ["yes", "on", "1", "t", "no", "off", "0", "disabled"] {
+            assert!(switch(foreign).unwrap_err().contains("true or false"), "{foreign}");
+        }
         assert!(switch("flase").unwrap_err().contains("did you mean false?"));
+    }
+
+    #[test]
+    fn a_condition_keeps_the_quotes_of_a_name() {
+        for kept in ["\"Public\"", "(\"Is Public\")", "\"A\" = \"B\"", "'a' = kind", "note <> 'it’s'"] {
+            assert_eq!(condition(kept).as_deref(), Ok(kept));
+        }
+        assert_eq!(condition("\"kind = 'a'\"").as_deref(), Ok("kind = 'a'"));
+        assert_eq!(condition("'NOT hidden'").as_deref(), Ok("NOT hidden"));
+        assert!(condition("\"NOT hidden\"").unwrap_err().contains("parentheses"));
     }
 
     proptest! {

@@ -165,7 +165,6 @@ impl ConnectionConfig {
         for (name, value) in pairs(text).map_err(|error| error.or_odd_character(text))? {
             settings.set(&name, value)?;
         }
-        settings.prefer_sslmode();
         let password_from = match settings.get("password") {
             Some(_) => PasswordSource::Address,
             None => PasswordSource::Variable("PGPASSWORD"),

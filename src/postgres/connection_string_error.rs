@@ -9,10 +9,8 @@ use crate::postgres::keys;
 pub enum ConnectionStringError {
     #[error("the Postgres connection string is neither a postgres:// URL nor a list of key=value pairs")]
     Form,
-    #[error("the Postgres connection string begins with {}", scheme(.0))]
-    Scheme(Option<&'static str>),
-    #[error("the Postgres connection string is encoded in base64, as in a Kubernetes Secret")]
-    Base64,
+    #[error("the Postgres connection string is a URL that does not begin with postgres:// or postgresql://")]
+    Scheme,
     /// The string contains a character that is invalid in a connection string and rare in a password.
     #[error("the Postgres connection string cannot be parsed, and contains {0}")]
     Character(String),
@@ -20,7 +18,9 @@ pub enum ConnectionStringError {
     Placeholder,
     #[error("the Postgres connection string has an unquoted space or a key without `=`")]
     KeyValue,
-    #[error("the Postgres URL has a setting without `=`")]
+    #[error("the Postgres connection string has a `;` or a second `=` in a value")]
+    Separator,
+    #[error("the Postgres URL has a setting without `=`, or with more than one")]
     Parameter,
     #[error("the Postgres connection string has an unclosed quote")]
     Quote,
@@ -30,7 +30,7 @@ pub enum ConnectionStringError {
     Text(&'static str),
     #[error("the Postgres URL has {0}, where user:password@host:port belongs")]
     Authority(String),
-    #[error("the Postgres connection string has an IPv6 address without brackets, whose last part could be a port")]
+    #[error("the Postgres connection string has an IPv6 address without brackets")]
     Brackets,
     #[error("the host in the Postgres connection string is not a host name, an IP address or a socket directory")]
     Host,
@@ -39,7 +39,7 @@ pub enum ConnectionStringError {
     #[error("the user in the Postgres connection string contains a `:`, and there is no password")]
     UserWithPassword,
     /// The string has an unknown key. The text describes the key without quoting it if it could be part of a password.
-    #[error("the Postgres connection string has a setting that neither Postgres nor any common driver knows: {0}")]
+    #[error("the Postgres connection string has an unknown setting: {0}")]
     UnknownKey(String),
     #[error("the setting {key} is not supported: {why}")]
     Unsupported { key: &'static str, why: &'static str },
@@ -74,13 +74,9 @@ impl ConnectionStringError {
     /// Returns the remedy in one sentence.
     pub fn remedy(&self) -> String {
         match self {
-            ConnectionStringError::Scheme(Some("file")) => {
-                "set WALPOST_DATABASE_URL_FILE or postgres.url_file to the path of the file".into()
-            }
-            ConnectionStringError::Form | ConnectionStringError::Scheme(_) => {
+            ConnectionStringError::Form | ConnectionStringError::Scheme => {
                 "write postgres://user@host:5432/database, or host=... user=... dbname=...".into()
             }
-            ConnectionStringError::Base64 => "decode it: base64 --decode".into(),
             ConnectionStringError::Character(_) => {
                 "retype it; such characters often come from copying text out of a document or a chat".into()
             }
@@ -92,7 +88,13 @@ impl ConnectionStringError {
             ConnectionStringError::KeyValue | ConnectionStringError::Quote => {
                 "put a value with spaces in single quotes, and write \\' and \\\\ inside them".into()
             }
-            ConnectionStringError::Parameter => "write settings as in ?sslmode=require&connect_timeout=10".into(),
+            ConnectionStringError::Separator => {
+                "separate the settings with spaces, as in host=... user=... dbname=..., or put the value in single quotes"
+                    .into()
+            }
+            ConnectionStringError::Parameter => {
+                "write settings as in ?sslmode=require&connect_timeout=10, and a `=` in a value as %3D".into()
+            }
             ConnectionStringError::Percent | ConnectionStringError::Authority(_) | ConnectionStringError::Text(_) => {
                 "in a URL, write the characters @ : / ? # % of the user and password as %40 %3A %2F %3F %23 %25, or \
                  provide the password with WALPOST_POSTGRES_PASSWORD_FILE"
@@ -100,7 +102,7 @@ impl ConnectionStringError {
             }
             ConnectionStringError::Brackets => "write [address]:port, such as [::1]:5432".into(),
             ConnectionStringError::Host => {
-                "write a name such as db.example.com, 10.0.0.1, [::1] or /var/run/postgresql".into()
+                "write a name such as db.example.com, 10.0.0.1 or /var/run/postgresql, and give the port separately".into()
             }
             ConnectionStringError::Database(_) => {
                 "write postgres://user:password@host:5432/database?sslmode=require, and % @ : \
@@ -126,12 +128,5 @@ impl ConnectionStringError {
             }
             ConnectionStringError::File { .. } => "check the path and that walpost's user may read the file".into(),
         }
-    }
-}
-
-fn scheme(known: &Option<&'static str>) -> String {
-    match known {
-        Some(scheme) => format!("{scheme}://, which is not Postgres"),
-        None => "a scheme that does not belong to Postgres".to_owned(),
     }
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use crate::config::Secret;
-use crate::files::{SETTINGS_BYTES_MAX, read_limited};
+use crate::files::{SETTINGS_BYTES_MAX, lossy_text, read_limited};
 
 /// Returns the password of the first matching line. A file that is missing or readable by other users yields none.
 pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: &str) -> Option<Secret> {
@@ -21,8 +21,18 @@ pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: 
         );
         return None;
     }
-    match read_limited(path, SETTINGS_BYTES_MAX) {
-        Ok(bytes) => find(&String::from_utf8_lossy(&bytes), [host, &port.to_string(), database, user]),
+    match read_limited(path, SETTINGS_BYTES_MAX).and_then(|bytes| lossy_text(&bytes)) {
+        Ok(text) => {
+            let password = find(&text, [host, &port.to_string(), database, user])?;
+            if password.expose().contains(char::REPLACEMENT_CHARACTER) {
+                tracing::warn!(
+                    path = %path.display(),
+                    "the password in the Postgres password file is not valid UTF-8 and is ignored; save the file as UTF-8"
+                );
+                return None;
+            }
+            Some(password)
+        }
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "the Postgres password file cannot be read");
             None
@@ -31,8 +41,7 @@ pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: 
 }
 
 fn find(text: &str, wanted: [&str; 4]) -> Option<Secret> {
-    text.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
-        let mut rest = line.strip_suffix('\r').unwrap_or(line);
+    text.split(['\n', '\r']).filter(|line| !line.starts_with('#')).find_map(|mut rest| {
         for wanted in wanted {
             let (field, after) = field(rest)?;
             if field != "*" && unescaped(field) != wanted {
@@ -90,6 +99,17 @@ mod tests {
         assert_eq!(found("h:1:d:u:pä ß \r\n", ["h", "1", "d", "u"]).as_deref(), Some("pä ß "));
         for odd in ["", ":", "h:1:d:u", "h:1:d:u:", r"h:1:d:u\:x", "\\"] {
             assert_eq!(found(odd, ["h", "1", "d", "u"]), None, "{odd:?}");
+        }
+    }
+
+    #[test]
+    fn a_byte_order_mark_does_not_hide_the_first_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "\u{feff}h:1:d:u:sécret\r\n";
+        let utf16 = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+        for bytes in [text.as_bytes(), &utf16, b"# \xe9\nh:1:d:u:s\xc3\xa9cret"] {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(look_up(file.path(), "h", 1, "d", "u"), Some(Secret::new("sécret")));
         }
     }
 

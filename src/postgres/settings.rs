@@ -3,18 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use openssl::ssl::SslVersion;
 
 use crate::config::Secret;
-use crate::files::{PASSWD_BYTES_MAX, read_limited};
 use crate::postgres::address::{
     ChannelBinding, ConnectionConfig, Environment, Host, Keepalive, PasswordSource, Server, SessionAttrs,
 };
 use crate::postgres::connection_string_error::ConnectionStringError;
-use crate::postgres::keys::{self, KEYS, ParameterSupport, bare};
+use crate::postgres::keys::{self, KEYS, ParameterSupport};
 use crate::postgres::tls::{CertMode, SslMode, TlsSettings};
 
 /// The default of `connect_timeout`. libpq waits indefinitely by default, but a relay must be able to report its state.
@@ -33,35 +33,19 @@ pub(super) struct ConnectionSettings {
 
 impl ConnectionSettings {
     pub(super) fn set(&mut self, name: &str, value: String) -> Result<(), ConnectionStringError> {
-        let known = keys::find(name).ok_or_else(|| ConnectionStringError::unknown(name, self.last.as_deref()))?;
-        self.last = Some(name.to_owned());
+        let before = self.last.replace(name.to_owned());
+        if keys::is_ignored(name) {
+            return Ok(());
+        }
+        let known = keys::find(name).ok_or_else(|| ConnectionStringError::unknown(name, before.as_deref()))?;
         match known.treatment {
             _ if value.contains('\0') => Err(ConnectionStringError::Text(known.name)),
-            // JDBC and Prisma use these values to accept any certificate, which is also the default.
-            ParameterSupport::Unsupported(_)
-                if value.ends_with("NonValidatingFactory") || value == "accept_invalid_certs" =>
-            {
-                Ok(())
-            }
             ParameterSupport::Unsupported(why) => Err(ConnectionStringError::Unsupported { key: known.name, why }),
-            ParameterSupport::Ignored => Ok(()),
             ParameterSupport::Used => {
                 self.values.insert(known.name, value);
                 Ok(())
             }
         }
-    }
-
-    /// Merges `ssl`, which other drivers use, into `sslmode`. An explicit `sslmode` takes precedence.
-    pub(super) fn prefer_sslmode(&mut self) {
-        let ssl = self.values.remove("ssl").filter(|ssl| !ssl.is_empty());
-        let Some(mode) = self.get("sslmode").map(str::to_owned).or(ssl) else { return };
-        let mode = match truth(&mode) {
-            Some(true) => "require".to_owned(),
-            Some(false) => "disable".to_owned(),
-            None => mode,
-        };
-        self.values.insert("sslmode", mode);
     }
 
     pub(super) fn fill(&mut self, environment: Environment) -> Result<(), ConnectionStringError> {
@@ -113,8 +97,7 @@ impl ConnectionSettings {
         }
     }
 
-    /// Parses an enumerated setting. It ignores case and separators, because programs write both `verify-full` and
-    /// `VerifyFull`.
+    /// Parses an enumerated setting, in any letter case.
     fn choice<T: Copy>(
         &self,
         key: &'static str,
@@ -123,15 +106,14 @@ impl ConnectionSettings {
         default: T,
     ) -> Result<T, ConnectionStringError> {
         let Some(value) = self.get(key) else { return Ok(default) };
-        let found = choices.iter().find(|(name, _)| bare(name) == bare(value.trim()));
+        let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(value.trim()));
         found.map(|(_, choice)| *choice).ok_or_else(|| self.wrong(key, allowed))
     }
 
     fn number(&self, key: &'static str) -> Result<Option<u64>, ConnectionStringError> {
         let Some(value) = self.get(key) else { return Ok(None) };
-        // libpq treats a negative timeout as none, and Go programs append the unit.
-        let number = value.trim().trim_end_matches('s').trim_end_matches(".0").parse::<i64>();
-        let number = number.map_err(|_| self.wrong(key, "an integer"))?;
+        let number = value.trim().parse::<i64>().map_err(|_| self.wrong(key, "an integer"))?;
+        // libpq treats a negative timeout as none.
         Ok(Some(number.max(0) as u64))
     }
 
@@ -159,13 +141,8 @@ impl ConnectionSettings {
                 ("read-write", ReadWrite),
                 ("read-only", ReadOnly),
                 ("primary", Primary),
-                ("master", Primary),
                 ("standby", Standby),
-                ("secondary", Standby),
-                ("slave", Standby),
                 ("prefer-standby", PreferStandby),
-                ("prefer-secondary", PreferStandby),
-                ("prefer-slave", PreferStandby),
             ],
             Any,
         )?;
@@ -179,13 +156,10 @@ impl ConnectionSettings {
             ],
             ChannelBinding::Prefer,
         )?;
-        let shuffle = self.choice(
-            "load_balance_hosts",
-            "disable or random",
-            &[("disable", false), ("false", false), ("random", true), ("true", true)],
-            false,
-        )?;
-        if self.get("gssencmode").is_some_and(|mode| bare(mode) == "require") {
+        let shuffle =
+            self.choice("load_balance_hosts", "disable or random", &[("disable", false), ("random", true)], false)?;
+        let gss_modes = [("disable", false), ("prefer", false), ("require", true)];
+        if self.choice("gssencmode", "one of disable, prefer, require", &gss_modes, false)? {
             return Err(ConnectionStringError::Unsupported {
                 key: "gssencmode",
                 why: "walpost encrypts with TLS: use sslmode",
@@ -211,7 +185,7 @@ impl ConnectionSettings {
 
     /// Returns `options`, extended by the schema that other programs specify separately.
     fn options(&self) -> Option<String> {
-        let path = self.get("search_path").map(|path| option("search_path", path));
+        let path = self.get("search_path").or(self.get("schema")).map(|path| option("search_path", path));
         let parts: Vec<&str> = self.get("options").into_iter().chain(path.as_deref()).collect();
         (!parts.is_empty()).then(|| parts.join(" "))
     }
@@ -229,20 +203,14 @@ impl ConnectionSettings {
             return Err(ConnectionStringError::Count { key: "port", found: ports.len(), hosts: count });
         }
         let server = |index: usize| {
-            let (host, own_port) =
-                host(hosts.as_ref().and_then(|hosts| hosts.get(index)).copied().unwrap_or_default())?;
+            let host = host(hosts.as_ref().and_then(|hosts| hosts.get(index)).copied().unwrap_or_default())?;
             let hostaddr = match ips.as_ref().and_then(|ips| ips.get(index)).copied().unwrap_or_default() {
                 "" => None,
                 ip => Some(ip.parse().map_err(|_| self.wrong("hostaddr", "a list of IP addresses"))?),
             };
-            let port = match (ports.get(index).or(ports.first()).copied().unwrap_or_default(), own_port) {
-                ("", None) => DEFAULT_PORT,
-                ("", Some(port)) => port,
-                (port, own_port) => port
-                    .parse()
-                    .ok()
-                    .filter(|port| *port > 0 && own_port.is_none_or(|own_port| own_port == *port))
-                    .ok_or_else(|| self.wrong("port", "a number from 1 to 65535"))?,
+            let port = match ports.get(index).or(ports.first()).copied().unwrap_or_default() {
+                "" => DEFAULT_PORT,
+                port => port.parse::<NonZeroU16>().map_err(|_| self.wrong("port", "a number from 1 to 65535"))?.get(),
             };
             Ok(Server { host, hostaddr, port })
         };
@@ -250,11 +218,7 @@ impl ConnectionSettings {
     }
 
     fn keepalive(&self) -> Result<Keepalive, ConnectionStringError> {
-        let enabled = match self.get("keepalives").map(truth) {
-            Some(None) => self.number("keepalives")? != Some(0),
-            Some(Some(enabled)) => enabled,
-            None => true,
-        };
+        let enabled = self.number("keepalives")? != Some(0);
         let mut keepalive = Keepalive { enabled, ..Keepalive::default() };
         let seconds = |value: Option<u64>, default| value.filter(|n| *n > 0).map_or(default, Duration::from_secs);
         keepalive.idle = seconds(self.number("keepalives_idle")?, keepalive.idle);
@@ -275,14 +239,9 @@ impl ConnectionSettings {
             "one of disable, allow, prefer, require, verify-ca, verify-full",
             &[
                 ("disable", SslMode::Disable),
-                ("disabled", SslMode::Disable),
                 ("allow", SslMode::Allow),
                 ("prefer", SslMode::Prefer),
-                ("preferred", SslMode::Prefer),
                 ("require", SslMode::Require),
-                ("required", SslMode::Require),
-                // Node uses this for encryption without verification.
-                ("no-verify", SslMode::Require),
                 ("verify-ca", SslMode::VerifyCa),
                 ("verify-full", SslMode::VerifyFull),
             ],
@@ -330,29 +289,18 @@ impl ConnectionSettings {
     }
 }
 
-/// Parses a host with an optional port, as in Npgsql's `Host=h:5432`. An invalid host is never quoted, because it may
-/// be the end of a password.
-fn host(text: &str) -> Result<(Host, Option<u16>), ConnectionStringError> {
+/// Parses a host. An invalid host is never quoted, because it may be the end of a password.
+fn host(text: &str) -> Result<Host, ConnectionStringError> {
     let is_name = |name: &str| {
         name.parse::<IpAddr>().is_ok()
             || name.split_once('%').is_some_and(|(ip, _)| ip.parse::<std::net::Ipv6Addr>().is_ok())
             || (name.chars().all(|c| c.is_alphanumeric() || matches!(c, '.' | '-' | '_'))
                 && !name.chars().all(|c| c.is_ascii_digit()))
     };
-    let literal = text.strip_prefix('[').and_then(|literal| literal.split_once(']'));
-    let (name, port) = match literal {
-        Some((name, after)) => (name, after.strip_prefix(':')),
-        None if text.parse::<IpAddr>().is_ok() => (text, None),
-        None => text.split_once(':').map_or((text, None), |(name, port)| (name, Some(port))),
-    };
-    match port.map(|port| port.parse::<u16>().ok().filter(|port| *port > 0)) {
-        _ if text.is_empty() => Ok((Host::Default, None)),
-        _ if text.starts_with(['/', '@']) && !text.contains([';', '=', ':']) => match text.starts_with('/') {
-            true => Ok((Host::Unix(text.into()), None)),
-            false => Err(ConnectionStringError::Host),
-        },
-        Some(None) => Err(ConnectionStringError::Host),
-        port if is_name(name) => Ok((Host::Tcp(name.to_owned()), port.flatten())),
+    match text {
+        "" => Ok(Host::Default),
+        _ if text.starts_with('/') && !text.contains([';', '=']) => Ok(Host::Unix(text.into())),
+        _ if is_name(text) => Ok(Host::Tcp(text.to_owned())),
         _ => Err(ConnectionStringError::Host),
     }
 }
@@ -363,24 +311,8 @@ fn option(name: &str, value: &str) -> String {
     format!("-c {name}={}", escaped.collect::<String>())
 }
 
-fn truth(text: &str) -> Option<bool> {
-    match text.trim().to_ascii_lowercase().as_str() {
-        "true" | "1" | "on" | "yes" | "t" => Some(true),
-        "false" | "0" | "off" | "no" | "f" => Some(false),
-        _ => None,
-    }
-}
-
 /// Returns the name of the operating system user, which libpq uses as the default.
-pub(super) fn os_user(environment: Environment) -> Option<String> {
-    if let Ok(users) = read_limited("/etc/passwd".as_ref(), PASSWD_BYTES_MAX) {
-        let users = String::from_utf8_lossy(&users);
-        // SAFETY: geteuid has no arguments and cannot fail.
-        let uid = unsafe { libc::geteuid() }.to_string();
-        let line = users.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
-        if let Some(name) = line.and_then(|line| line.split(':').next()) {
-            return Some(name.to_owned());
-        }
-    }
-    ["USER", "LOGNAME"].iter().find_map(|name| environment(name)).filter(|name| !name.is_empty())
+fn os_user(environment: Environment) -> Option<String> {
+    let of_variables = || ["USER", "LOGNAME"].iter().find_map(|name| environment(name));
+    whoami::username().ok().or_else(of_variables).filter(|name| !name.is_empty())
 }

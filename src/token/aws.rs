@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 use aws_credential_types::Credentials;
 use aws_sigv4::http_request::{SignableBody, SignableRequest, SignatureLocation, SigningSettings, sign};
 use aws_sigv4::sign::v4::SigningParams;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 
 use super::{AccessToken, Audience};
@@ -81,7 +83,7 @@ fn presign(
     let value = match audience {
         Audience::Kafka { .. } => {
             let url = format!("{url}&User-Agent=walpost%2F{}", env!("CARGO_PKG_VERSION"));
-            openssl::base64::encode_block(url.as_bytes()).trim_end_matches('=').replace('+', "-").replace('/', "_")
+            URL_SAFE_NO_PAD.encode(url)
         }
         Audience::Postgres { .. } => url.trim_start_matches("https://").to_owned(),
     };

@@ -2,10 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::{Map, Value};
 
 use super::AccessToken;
 use crate::config::Secret;
+use crate::files;
 
 /// The names of the token's field in OAuth 2.0, the Azure CLI and other tools.
 const TOKEN_FIELDS: [&str; 3] = ["access_token", "accessToken", "token"];
@@ -15,17 +18,19 @@ const SECONDS_MAX: f64 = 1e10;
 /// Parses a bare token or a JSON object, whose `expires_in` is relative to `issued_at`. An error completes a sentence
 /// about the source, and never quotes its contents.
 pub(crate) fn parse(bytes: &[u8], issued_at: SystemTime) -> Result<AccessToken, &'static str> {
-    let text = str::from_utf8(bytes).map_err(|_| "is not UTF-8 text")?.trim_start_matches('\u{feff}').trim();
+    let text = files::text(bytes).map_err(|_| "is not UTF-8 text")?;
+    let text = text.trim();
     let object: Map<String, Value> = match text.starts_with('{') {
         true => serde_json::from_str(text).map_err(|_| "is not valid JSON")?,
         false => Map::from_iter([(TOKEN_FIELDS[0].to_owned(), text.into())]),
     };
     let value = TOKEN_FIELDS.iter().find_map(|field| object.get(*field)?.as_str());
     let value = value.ok_or("is a JSON object without a token")?;
-    let value = value.strip_prefix("Bearer ").unwrap_or(value);
-    let value = value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value);
     if value.is_empty() {
         return Err("is empty");
+    }
+    if value.starts_with(['"', '\'']) {
+        return Err("has quotes around the token");
     }
     if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err("contains spaces, line breaks or other characters that are invalid in a token");
@@ -47,11 +52,8 @@ fn seconds(value: &Value) -> Option<Duration> {
 
 /// Decodes the claims of a JWT. The signature is not verified, because that is the server's task.
 fn jwt_claims(token: &str) -> Option<Value> {
-    let mut claims = token.split('.').nth(1)?.replace('-', "+").replace('_', "/");
-    while !claims.len().is_multiple_of(4) {
-        claims.push('=');
-    }
-    serde_json::from_slice(&openssl::base64::decode_block(&claims).ok()?).ok()
+    let claims = token.split('.').nth(1)?.trim_end_matches('=');
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
 }
 
 #[cfg(test)]
@@ -67,7 +69,7 @@ mod tests {
         let jwt = "e30.eyJleHAiOjIwMDB9.";
         for (text, value, expires_at) in [
             ("ya29.opaque\n", "ya29.opaque", None),
-            ("\"quoted\"\r\n", "quoted", None),
+            ("\u{feff}marked\r\n", "marked", None),
             (jwt, jwt, Some(2000)),
             (r#"{"access_token": "t", "expires_in": 60, "token_type": "Bearer"}"#, "t", Some(1060)),
             (r#"{"accessToken": "t", "expiresOn": "1970-01-01 00:25:00", "expires_on": 1500}"#, "t", Some(1500)),
@@ -77,7 +79,9 @@ mod tests {
             let expected = AccessToken { value: Secret::new(value), expires_at: expires_at.map(at) };
             assert_eq!(parse(text.as_bytes(), at(1000)), Ok(expected), "{text}");
         }
-        for wrong in ["", " \n", "two\nlines", "Please log in", "{", r#"{"error": "denied"}"#, "a\0b"] {
+        for wrong in
+            ["", " \n", "two\nlines", "Please log in", "{", r#"{"error": "denied"}"#, "a\0b", "\"t\"", "Bearer t"]
+        {
             assert!(parse(wrong.as_bytes(), at(0)).is_err(), "{wrong:?}");
         }
     }

@@ -97,33 +97,11 @@ fn secret(text: &str) -> Result<Secret, Infallible> {
 }
 
 fn property(text: &str) -> Result<PropertyFlag, &'static str> {
-    let (name, value) = text.split_at(text.find(['=', ':']).unwrap_or(0));
-    let name = name.trim().trim_start_matches(['"', '\'']);
-    // `linger.ms:5` is a property in YAML syntax. Any other colon may be part of an address.
-    if name.is_empty() || value.starts_with(':') && kafka::canonical(name).is_none() {
-        return Err("expected name=value, such as linger.ms=5");
+    let (name, value) = text.split_once('=').ok_or("expected name=value, such as linger.ms=5")?;
+    // A second property, such as `security.protocol`, would otherwise be lost in the value of the first.
+    let mut later_names = value.split([',', ';', ' ']).skip(1).filter_map(|part| Some(part.split_once('=')?.0));
+    if later_names.any(|name| name.contains('.') && kafka::meant(name).is_some()) {
+        return Err("expected one property; repeat the flag for each further one");
     }
-    Ok(PropertyFlag { name: name.to_owned(), value: Secret::new(&value[1..]) })
-}
-
-impl PropertyFlag {
-    /// Returns the properties in this flag. For example, `linger.ms=5,batch.size=1000` contains two.
-    pub(super) fn each(&self) -> Vec<(String, Secret)> {
-        let mut properties = Vec::new();
-        let mut name = self.name.as_str();
-        let mut value = self.value.expose();
-        let next = |value: &str| {
-            value.match_indices([',', ';', ' ']).find_map(|(at, _)| {
-                let (name, _) = value[at + 1..].split_once('=')?;
-                (name.contains('.') && kafka::canonical(name.trim()).is_some()).then_some((at, name.len()))
-            })
-        };
-        while let Some((at, length)) = next(value) {
-            properties.push((name.to_owned(), Secret::new(&value[..at])));
-            name = value[at + 1..][..length].trim();
-            value = &value[at + 1 + length + 1..];
-        }
-        properties.push((name.to_owned(), Secret::new(value)));
-        properties
-    }
+    Ok(PropertyFlag { name: name.trim().to_owned(), value: Secret::new(value) })
 }

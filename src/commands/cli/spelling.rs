@@ -1,39 +1,14 @@
-//! Corrects arguments that are misspelled but unambiguous, and removes possible secrets from clap's errors.
+//! Adds the right spelling of a flag to clap's errors, and removes possible secrets from them.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-use crate::config::{aliases, kafka, redact};
+use crate::config::{kafka, redact, suggestions};
 
-/// The hyphen, and the dashes that editors and chat programs substitute for it.
-const DASHES: [char; 5] = ['-', '\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
-
-/// Replaces spellings such as `--database_url`, `–slot`, `-slot` and `--bootstrap-server` with the actual flags.
-pub(crate) fn corrected(arguments: Vec<OsString>, command: &clap::Command) -> Vec<OsString> {
-    let flags = flags(command);
-    let mut is_option = true;
-    let mut corrected: Vec<OsString> = Vec::with_capacity(arguments.len());
-    for argument in arguments {
-        is_option &= argument != "--";
-        let text = argument.to_str().filter(|_| is_option);
-        if let Some(correction) = text.and_then(|text| correction(text, &flags)) {
-            corrected.extend(correction.into_iter().map(OsString::from));
-        } else if let (Some(text), [.., flag, name]) = (text, corrected.as_mut_slice())
-            && (flag == "-X" || flag == "--kafka")
-            && name.to_str().is_some_and(|name| kafka::canonical(name).is_some())
-            && !text.starts_with('-')
-        {
-            // The user wrote `-X linger.ms 5`.
-            name.push(format!("={text}"));
-        } else {
-            corrected.push(argument);
-        }
-    }
-    corrected
-}
+/// The dashes that editors and chat programs substitute for hyphens.
+const DASHES: [char; 4] = ['\u{2010}', '\u{2013}', '\u{2014}', '\u{2212}'];
 
 /// Returns the long flags of all commands.
 fn flags(command: &clap::Command) -> BTreeSet<String> {
@@ -45,34 +20,25 @@ fn commands(command: &clap::Command) -> Vec<&str> {
     command.get_subcommands().flat_map(|below| [vec![below.get_name()], commands(below)].concat()).collect()
 }
 
-/// Returns the corrected form of one argument, or `None` if it needs no correction.
-fn correction(text: &str, flags: &BTreeSet<String>) -> Option<Vec<String>> {
-    let bare = text.trim_start_matches(DASHES);
-    let dashes = &text[..text.len() - bare.len()];
-    // The flag and its value are one argument if they were quoted together.
-    let end = bare.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(bare.len());
-    let (name, rest) = bare.split_at(end);
-    let value = rest.strip_prefix('=').unwrap_or(rest.trim_start());
-    let with_value = |flag: &str| match rest.is_empty() {
-        true => vec![format!("--{flag}")],
-        false => vec![format!("--{flag}={value}")],
-    };
-    if dashes.is_empty() || name.chars().count() < 2 {
-        // `-x` can only mean `-X`.
-        return (dashes == "-" && name == "x").then(|| vec!["-X".to_owned()]);
+/// Returns the advice for an unknown flag that stands for a setting or a property.
+fn setting_tip(name: &str) -> Option<String> {
+    let setting = suggestions::likely(name);
+    if let Some(property) = name.strip_prefix("kafka.").and_then(kafka::canonical)
+        && setting.is_none_or(|setting| setting.key != "kafka.brokers")
+    {
+        return Some(format!("did you mean '--kafka {property}=VALUE'?"));
     }
-    if flags.contains(name) {
-        return (dashes != "--" || rest.starts_with(char::is_whitespace)).then(|| with_value(name));
-    }
-    if dashes == "-" {
-        return None;
-    }
-    if let Some(property) = name.strip_prefix("kafka.").and_then(kafka::canonical) {
-        return Some(vec!["--kafka".to_owned(), format!("{property}={value}")]);
-    }
-    let same = flags.iter().find(|flag| flag.replace('-', "") == name.to_lowercase().replace(['-', '_', '.'], ""));
-    let flag = same.map(String::as_str).or_else(|| aliases::setting(name)?.flag)?;
-    Some(with_value(flag))
+    let setting = setting?;
+    Some(match setting.flag {
+        Some(flag) => format!("did you mean '--{flag}'? {}", setting.summary()),
+        None => {
+            format!(
+                "{} has no flag; set the variable {}, or use the configuration file",
+                setting.key,
+                setting.variable()
+            )
+        }
+    })
 }
 
 /// Returns whether an argument consists of two dashes and a few lowercase words, which is no likely password.
@@ -97,20 +63,17 @@ pub(crate) fn without_secrets(mut error: clap::Error, command: &clap::Command) -
         _ => None,
     };
     let hidden = |text: &str| ContextValue::String(format!("({}, not shown)", redact::length(text)));
+    let unexpected = text(&error, ContextKind::InvalidArg).or_else(|| text(&error, ContextKind::InvalidSubcommand));
+    if unexpected.is_some_and(|argument| argument.starts_with(DASHES)) {
+        let text = "an argument begins with a typographic dash; replace it with two hyphens, as in '--slot'\n";
+        return clap::Error::raw(ErrorKind::UnknownArgument, text);
+    }
     if error.kind() == ErrorKind::UnknownArgument
         && let Some(argument) = text(&error, ContextKind::InvalidArg)
     {
         let name = argument.trim_start_matches('-');
         let is_flag = name != argument && !name.contains(['=', ' ']);
-        if let Some(setting) = aliases::suggestion(name).filter(|_| is_flag) {
-            let tip = match setting.flag {
-                Some(flag) => format!("did you mean '--{flag}'? {}", setting.summary()),
-                None => format!(
-                    "{} has no flag; set the variable {}, or use the configuration file",
-                    setting.key,
-                    setting.variable()
-                ),
-            };
+        if is_flag && let Some(tip) = setting_tip(name) {
             error.remove(ContextKind::SuggestedArg);
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![StyledStr::from(tip)]));
         } else if argument.chars().count() > 2

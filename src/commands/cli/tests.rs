@@ -47,31 +47,26 @@ fn properties_before_and_after_the_command_add_up() {
 }
 
 #[test]
-fn alternative_spellings_of_flags_are_accepted() {
-    let shown = |line: &str| {
-        let loaded = load(&parse(&format!("config show {line}")).unwrap(), &Environment::default()).unwrap();
-        let flags =
-            loaded.sources.into_iter().filter(|effective| matches!(effective.source, config::SettingSource::Flag(_)));
-        flags.map(|effective| format!("{}={}", effective.key, effective.value.unwrap())).collect::<Vec<_>>().join(" ")
-    };
-    for line in
-        ["--slot a", "--slot=a", "-slot a", "–slot a", "—slot=a", "--Slot a", "--slot='a'", "--replication-slot a"]
-    {
-        assert_eq!(shown(line), "postgres.slot=\"a\"", "{line}");
-    }
-    for line in ["--brokers h:1", "--broker h:1", "--bootstrap-server h:1", "--kafka_brokers=h:1"] {
-        assert_eq!(shown(line), "kafka.brokers=\"h:1\"", "{line}");
-    }
-    for line in [
-        "-X linger.ms=5,batch.size=7",
-        "-X linger.ms:5 -Xbatch.size=7",
-        "-x linger_ms=5 --kafka.batch.size=7",
-        "-X linger.ms 5 -X kafka.batch.size=7b",
+fn another_spelling_of_a_flag_is_an_error_that_names_the_right_one() {
+    for (line, advice) in [
+        ("--Slot a", "'--slot'"),
+        ("--replication-slot a", "'--slot'"),
+        ("--database_url=a", "'--database-url'"),
+        ("--bootstrap-server h:1", "'--brokers'"),
+        ("--kafka_brokers=h:1", "'--brokers'"),
+        ("–slot a", "typographic dash"),
+        ("-slot a", "'-s'"),
+        ("--kafka.batch.size=7", "'--kafka batch.size=VALUE'"),
+        ("-X client.id=a,security.protocol=ssl", "repeat the flag"),
+        ("-X linger.ms:5", "name=value"),
+        ("-X linger.ms 5", "unexpected argument"),
     ] {
-        assert_eq!(shown(line), "kafka.properties.batch.size=\"7\" kafka.properties.linger.ms=\"5\"", "{line}");
+        let error = parse(&format!("config show {line}")).unwrap_err();
+        assert!(error.exit_code() == 2 && error.to_string().contains(advice), "{line}: {error}");
     }
-    let one_item = ParsedArguments::try_parse_from(["walpost", "run", "--database-url postgres://h/d"]).unwrap();
-    assert_eq!(one_item.settings.values["postgres.url"].expose(), "postgres://h/d");
+    let error = load(&parse("config show -X linger_ms=5").unwrap(), &Environment::default()).unwrap_err();
+    assert!(error.to_string().contains("did you mean linger.ms?"), "{error}");
+    assert!(parse("run -X sasl.oauthbearer.extensions=logicalCluster=a,identityPoolId=b").is_ok());
 }
 
 #[test]

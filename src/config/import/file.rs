@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use serde_json::{Map, Value};
 
 use super::strimzi;
-use crate::config::normalize;
+use crate::config::{normalize, redact};
+use crate::files;
 
-mod json;
 mod properties;
 mod yaml;
 
@@ -37,7 +37,7 @@ pub(super) fn read(path: &Path, parse: fn(&str) -> Result<Properties, String>) -
         if input.take(BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > BYTES_MAX {
             return Err(io::Error::other("it is larger than 1 MiB, so it cannot be a connector's configuration"));
         }
-        normalize::decode(bytes)
+        files::text(&bytes)
     };
     let parsed = text().map_err(|error| error.to_string()).and_then(|text| parse(&text));
     parsed.map_err(|problem| FileError { path: path.to_owned(), problem })
@@ -91,15 +91,13 @@ pub(super) fn worker(text: &str) -> Result<Properties, String> {
 /// Parses the file, and detects its format from the first line that is not a comment.
 fn documents(text: &str) -> Result<Vec<Value>, String> {
     let text = normalize::trim(text).replace("\r\n", "\n").replace('\r', "\n");
-    // This removes the fences of a code block that was copied from Markdown.
-    let text = Vec::from_iter(text.lines().map(|line| if line.starts_with("```") { "" } else { line })).join("\n");
-    if text.contains('\0') {
-        return Err("it is not a text file".to_owned());
-    }
     let lines = || text.lines().map(str::trim_end).filter(|line| !line.trim_start().starts_with(['#', '!']));
     let first = lines().find(|line| !line.is_empty()).ok_or("it is empty")?.trim_start();
     if first.starts_with(['{', '[', '/']) && !first.starts_with("{{") {
-        return json::parse(&text).map(|document| vec![document]);
+        return json(&text).map(|document| vec![document]);
+    }
+    if first.starts_with("```") {
+        return Err("it is a Markdown code block; remove the lines with ```".to_owned());
     }
     // A line of a properties file does not open a block.
     let opens_block =
@@ -109,6 +107,20 @@ fn documents(text: &str) -> Result<Vec<Value>, String> {
         return yaml::parse(&text);
     }
     properties::parse(&text).map(|options| vec![Value::Object(options)])
+}
+
+/// Parses JSON. The parser limits the depth, and its syntax errors quote no text.
+fn json(text: &str) -> Result<Value, String> {
+    serde_json::from_str(text).map_err(|error| {
+        let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
+        let rest = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
+        let cause = match rest.chars().next() {
+            Some('/' | '#') => "; remove the comment there".to_owned(),
+            Some(odd) if !odd.is_ascii() || odd == '\'' => format!(", which is {}", redact::character(odd)),
+            _ => String::new(),
+        };
+        format!("it is not valid JSON: {error}{cause}")
+    })
 }
 
 /// Collects the objects that contain a connector's options, wherever an API response or a manifest nests them.

@@ -53,7 +53,7 @@ fn settings(toml: &str) -> Settings {
 #[test]
 fn every_form_of_one_connector_gives_the_same_file() {
     let expected = import(&properties("")).unwrap();
-    let members = lines(|name, value| format!("  \"{name}\": \"{value}\", // a comment with \" and }}\n"));
+    let members = lines(|name, value| format!(",\n  \"{name}\": \"{value}\"")).split_off(1);
     let indented = lines(|name, value| format!("    {name}: '{value}' # a comment\n")).replacen(
         "    connector.class",
         "  class",
@@ -64,11 +64,10 @@ fn every_form_of_one_connector_gives_the_same_file() {
     let continued = lines(|name, value| format!("! a comment\n{name} : \\\n    {value}\n"));
     for text in [
         format!("{{{members}}}"),
-        format!("/* a comment */\n{{\"name\": \"c\", \"config\": {{{members}}}}}"),
-        format!("# a comment\n{{\"c\": {{\"info\": {{\"config\": {{{members}}}}}}}}}"),
+        format!("{{\"name\": \"c\", \"config\": {{{members}}}}}"),
+        format!("{{\"c\": {{\"info\": {{\"config\": {{{members}}}}}}}}}"),
         strimzi,
         continued,
-        format!("```properties\n{}```", lines(|name, value| format!("{name}=\"{value}\"\n"))),
     ] {
         let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [text.clone().into(), format!("\u{feff}{}", text.replace('\n', "\r\n")).into(), utf16] {
@@ -142,7 +141,7 @@ fn a_converter_takes_its_options_from_the_file_that_names_it() {
              value.converter.schemas.enable=false"
         ),
         format!(
-            "CONNECT_BOOTSTRAP_SERVERS=k:1\nCONNECT_VALUE_CONVERTER={json}\n\
+            "CONNECT_BOOTSTRAP_SERVERS=\"k:1\"\nCONNECT_VALUE_CONVERTER={json}\n\
              CONNECT_VALUE_CONVERTER_SCHEMAS_ENABLE=false"
         ),
         format!(
@@ -260,6 +259,10 @@ fn an_invalid_connector_file_is_rejected_without_quoting_it() {
         (String::new(), "it is empty"),
         ("password=hunter2".to_owned(), "no option connector.class"),
         ("{\"password\": hunter2}".to_owned(), "not valid JSON: expected value at line 1"),
+        ("{\n  // hunter2\n}".to_owned(), "line 2 column 3; remove the comment"),
+        ("{\"password\": \"hunter2\",}".to_owned(), "trailing comma"),
+        ("{\"password\": “hunter2”}".to_owned(), "a typographic quote"),
+        (format!("```properties\n{}```", properties("")), "Markdown"),
         ("spec:\n  a: 'hunter2".to_owned(), "not valid YAML"),
         ("ab\0c".to_owned(), "not a text file"),
         ("[".repeat(500_000), "recursion limit"),

@@ -1,6 +1,6 @@
 //! Explains the properties that only the Java client and its related programs have.
 
-use crate::config::normalize::fold;
+use crate::config::suggestions::fold;
 
 /// The properties for which there is specific advice.
 const INSTEAD: &[(&str, &str)] = &[

@@ -1,10 +1,9 @@
-//! Normalizes the values of librdkafka's properties to the spelling that it accepts, such as `lz4`, `true` or a number
-//! of milliseconds.
+//! Validates the values of librdkafka's properties, which librdkafka itself would often read only in part.
 
 use std::path::Path;
 
 use super::{PROTOCOL, is_secret};
-use crate::config::amounts::AmountKind;
+use crate::config::suggestions::fold;
 use crate::config::{normalize, redact, values};
 
 const SWITCHES: &str = "
@@ -14,10 +13,13 @@ const SWITCHES: &str = "
     socket.keepalive.enable socket.nagle.disable topic.metadata.refresh.sparse
 ";
 
-const COUNTS: &str = "
-    batch.num.messages compression.level max.in.flight.requests.per.connection queue.buffering.backpressure.threshold
-    queue.buffering.max.messages retries socket.max.fails topic.metadata.refresh.fast.cnt
+/// The integer properties whose names do not end with one of [`UNITS`].
+const INTEGERS: &str = "
+    batch.num.messages batch.size broker.address.ttl compression.level internal.termination.signal log_level
+    max.in.flight.requests.per.connection queue.buffering.backpressure.threshold queue.buffering.max.messages retries
+    sasl.kerberos.min.time.before.relogin socket.max.fails topic.metadata.refresh.fast.cnt
 ";
+const UNITS: [&str; 4] = [".ms", ".seconds", ".bytes", ".kbytes"];
 
 const PATHS: &str = "
     https.ca.location sasl.kerberos.keytab sasl.oauthbearer.assertion.file sasl.oauthbearer.assertion.jwt.template.file
@@ -48,13 +50,10 @@ pub(crate) fn plain(name: &str, text: &str) -> Result<String, String> {
         let secret = not_empty(normalize::secret(text)?)?;
         return if name.ends_with(".pem") { pem(name, &secret) } else { Ok(secret) };
     }
+    normalize::check_quotes(text)?;
     let text = normalize::clean(text);
     if name.ends_with(".pem") {
         return pem(name, text);
-    }
-    if text.is_empty() && name == "ssl.endpoint.identification.algorithm" {
-        // The Java client uses an empty value to disable the check.
-        return Ok("none".to_owned());
     }
     let text = not_empty(text)?;
     if let Some((_, names)) = CHOICES.iter().find(|(choice, _)| *choice == name) {
@@ -64,33 +63,27 @@ pub(crate) fn plain(name: &str, text: &str) -> Result<String, String> {
         return values::choice(&text, names.iter().copied()).map(str::to_owned);
     }
     if is_in(SWITCHES, name) {
-        return values::switch(&text).map(|on| on.to_string());
+        // These are librdkafka's own spellings.
+        return match text.to_ascii_lowercase().as_str() {
+            "t" | "1" => Ok(true.to_string()),
+            "f" | "0" => Ok(false.to_string()),
+            _ => values::switch(&text).map(|on| on.to_string()),
+        };
     }
     if is_path(name) {
         return path(&text);
     }
-    let (amount, unit) = match name.rsplit('.').next() {
-        _ if is_in(COUNTS, name) => (AmountKind::Count, 1),
-        _ if name == "batch.size" => (AmountKind::Size, 1),
-        _ if name == "broker.address.ttl" => (AmountKind::Time, 1),
-        Some("ms") => (AmountKind::Time, 1),
-        Some("seconds") => (AmountKind::Time, 1_000),
-        Some("bytes") => (AmountKind::Size, 1),
-        Some("kbytes") => (AmountKind::Size, 1_024),
-        _ => return Ok(text),
-    };
-    // A plain number is already in the property's own unit, and some properties accept -1.
-    if text.parse::<i64>().is_ok() {
-        return Ok(text);
+    if is_in(INTEGERS, name) || UNITS.iter().any(|unit| name.ends_with(unit)) {
+        // librdkafka would read `10s` as 10, and `010` as 8.
+        let wrong =
+            |_| format!("{} is not an integer; write only digits, in the property's unit", redact::value(&text));
+        return text.parse::<i64>().map(|number| number.to_string()).map_err(wrong);
     }
-    match amount.read(&text)? {
-        (number, false) => Ok(number.to_string()),
-        (number, true) => Ok((number / unit).to_string()),
-    }
+    Ok(text)
 }
 
 fn unsupported_mechanism(mechanism: &str) -> Option<&'static str> {
-    match normalize::fold(mechanism).as_str() {
+    match fold(mechanism).as_str() {
         "awsmskiam" => Some(
             "walpost does not use the mechanism AWS_MSK_IAM; remove this property, and set kafka.aws_iam = true \
              (WALPOST_KAFKA_AWS_IAM)",
@@ -158,26 +151,17 @@ mod tests {
     use crate::config::kafka::canonical;
 
     #[test]
-    fn property_values_accept_the_same_spellings_as_settings() {
+    fn a_property_takes_plain_values_only() {
         for (name, written, plain_form) in [
-            ("batch.size", "1MB", "1000000"),
-            ("queue.buffering.max.kbytes", "1GiB", "1048576"),
-            ("message.max.bytes", "5 MB", "5000000"),
             ("queue.buffering.max.kbytes", "2048", "2048"),
-            ("reconnect.backoff.max.ms", "10s", "10000"),
-            ("linger.ms", "5", "5"),
+            ("linger.ms", "010", "10"),
             ("linger.ms", "\"5\"", "5"),
             ("topic.metadata.refresh.interval.ms", "-1", "-1"),
-            ("linger.ms", "PT0.5S", "500"),
-            ("sasl.oauthbearer.assertion.claim.exp.seconds", "5m", "300"),
-            ("batch.num.messages", "10_000", "10000"),
-            ("security.protocol", "SASL_SSL", "sasl_ssl"),
-            ("security.protocol", "sasl-ssl\r", "sasl_ssl"),
+            ("security.protocol", "SASL_SSL\r", "sasl_ssl"),
             ("sasl.mechanism", "plain", "PLAIN"),
-            ("sasl.mechanism", "SCRAM_SHA_512", "SCRAM-SHA-512"),
             ("compression.type", "lz4 ", "lz4"),
-            ("enable.ssl.certificate.verification", "no", "false"),
-            ("ssl.endpoint.identification.algorithm", "", "none"),
+            ("enable.idempotence", "t", "true"),
+            ("allow.auto.create.topics", "0", "false"),
             ("sasl.password", "'hunter2'\n", "hunter2"),
             ("sasl.username", "\"relay\"", "relay"),
             ("ssl.ca.location", "probe", "probe"),
@@ -189,7 +173,14 @@ mod tests {
             ("security.protocol", "TLS", "plaintext, ssl"),
             ("sasl.mechanism", "AWS_MSK_IAM", "kafka.aws_iam"),
             ("sasl.mechanism", "GSSAPI", "Kerberos"),
-            ("linger.ms", "hunter2", "a duration"),
+            ("sasl.mechanism", "SCRAM_SHA_512", "did you mean SCRAM-SHA-512?"),
+            ("linger.ms", "hunter2", "not an integer"),
+            ("batch.size", "1MB", "not an integer"),
+            ("batch.num.messages", "10.000", "not an integer"),
+            ("sasl.oauthbearer.assertion.claim.exp.seconds", "1500ms", "not an integer"),
+            ("enable.ssl.certificate.verification", "no", "true or false"),
+            ("ssl.endpoint.identification.algorithm", "", "is empty"),
+            ("sasl.username", "“relay”", "typographic quotes"),
             ("sasl.password", "", "is empty"),
             ("ssl.ca.pem", "hunter2", "ssl.ca.location"),
             ("ssl.key.pem", "hunter2", "ssl.key.location"),
@@ -204,7 +195,7 @@ mod tests {
 
     #[test]
     fn the_property_lists_use_canonical_names() {
-        let names = [SWITCHES, COUNTS, PATHS].into_iter().flat_map(str::split_ascii_whitespace);
+        let names = [SWITCHES, INTEGERS, PATHS].into_iter().flat_map(str::split_ascii_whitespace);
         for name in names.chain(CHOICES.iter().map(|(name, _)| *name)) {
             assert_eq!(canonical(name), Some(name));
         }

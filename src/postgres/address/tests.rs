@@ -38,7 +38,9 @@ fn addresses_are_read_as_libpq_reads_them() {
         ("postgres://u@/d?host=h&password=p%26q", "h:5432/d as u p&q"),
         ("postgres://h?dbname=d&user=u", "h:5432/d as u -"),
         ("postgres://h/d?user=u&password=p@q", "h:5432/d as u p@q"),
-        ("jdbc:postgresql:d?user=u", "localhost:5432/d as u -"),
+        ("postgres://u:p ;&=%0A@h/d", "h:5432/d as u p ;&=\n"),
+        ("host=::1 user=u password=\"p\"", "[::1]:5432/u as u \"p\""),
+        ("host=h user=u password='a;user=b'", "h:5432/u as u a;user=b"),
         ("postgres://h/d?sslmode=disable&", "h:5432/d as me -"),
         ("postgres://ü%C3%BC:pä@h/d", "h:5432/d as üü pä"),
         ("host=h dbname=d user=u password=p", "h:5432/d as u p"),
@@ -58,164 +60,17 @@ fn addresses_are_read_as_libpq_reads_them() {
     }
 }
 
-/// Each of these can only mean the database `app` on `h`, port 6000, for `relay` with the password `s3cret`.
 #[test]
-fn the_spellings_of_other_programs_are_understood() {
-    let schemes = [
-        "postgres",
-        "PostgreSQL",
-        "POSTGRES",
-        "postgresql+psycopg2",
-        "postgresql+psycopg",
-        "postgresql+asyncpg",
-        "postgres+pool",
-        "postgis",
-        "pg",
-        "pgsql",
-        "timescale",
-        "pgx5",
-        "jdbc:postgresql",
-        "jdbc:PostgreSQL",
-        "r2dbc:postgresql",
-        "ecto",
-        "postgre",
-        "pdo_pgsql",
-        "django.db.backends.postgresql",
-    ];
-    let mut texts: Vec<String> = schemes.iter().map(|scheme| format!("{scheme}://relay:s3cret@h:6000/app")).collect();
-    let clean = "postgres://relay:s3cret@h:6000/app";
-    let parameters = [
-        "",
-        "/",
-        ";",
-        ",",
-        " ",
-        "?",
-        "&",
-        "?&",
-        "?ssl=require",
-        "?ssl=false",
-        "?ssl=true",
-        "?SSLMode=Require",
-        "?sslmode=no-verify",
-        "?schema=public",
-        "?currentSchema=public",
-        "?search_path=public",
-        "?pool_timeout=10",
-        "?pool=5",
-        "?encoding=unicode",
-        "?charset=utf8",
-        "?serverVersion=16",
-        "?ApplicationName=shop",
-        "?prepareThreshold=0",
-        "?statement_cache_size=0",
-        "?prepared_statements=false",
-        "?pool_max_conns=10",
-        "?max_pool_size=10",
-        "?conn_max_age=600",
-        "?timezone=UTC",
-        "?connectTimeout=10",
-        "?connect_timeout=10s",
-        "?ssl=true&sslfactory=org.postgresql.ssl.NonValidatingFactory",
-        "?connect_timeout=10.0",
-        "?tcpKeepAlive=true",
-        "?uselibpqcompat=true",
-        "?pgbouncer=true",
-        "?connection_limit=5&socket_timeout=3",
-        "?sslmode=require&amp;connect_timeout=5",
-        "?sslmode=require;connect_timeout=5",
-        "?sslmode=require;",
-        "?sslmode=require?connect_timeout=5",
-        ";sslmode=require",
-        "&sslmode=require",
-        "?sslmode = require",
-        "?target_session_attrs=Read-Write",
-        "?targetServerType=primary",
-        "?reWriteBatchedInserts=true",
-        "?binary_parameters=yes",
-    ];
-    texts.extend(parameters.iter().map(|parameters| format!("{clean}{parameters}")));
-    texts.extend([
-        format!("\"{clean}\""),
-        format!("'{clean}'"),
-        format!("DATABASE_URL={clean}"),
-        format!("export DATABASE_URL='{clean}'"),
-        format!("psql \"{clean}?sslmode=require\""),
-        clean.replace("://", ":// "),
-        clean.replace("://", ":///"),
-        clean.replace("://", ":://"),
-        clean.replace("s3cret", "s3cret\n"),
-        clean.replace("s3cret", "s3cret%0A"),
-        clean.replace("/app", "/\napp"),
-        format!("\u{201c}{clean}\u{201d}"),
-        format!("url: \"{clean}\""),
-        format!("spring.datasource.url = jdbc:{}", clean.replace("postgres", "postgresql")),
-    ]);
-    let others = [
-        "relay:s3cret@h:6000/app",
-        "//relay:s3cret@h:6000/app",
-        "jdbc:postgresql://h:6000/app?user=relay&password=s3cret",
-        "jdbc:postgresql://h:6000/app?user=relay&password=s3cret&ssl=true&currentSchema=public",
-        "postgres://h:6000/app;user=relay;password=s3cret",
-        "postgres://h:6000/app?user=relay;password=s3cret",
-        "postgres://h:6000?database=app&username=relay&password=s3cret",
-        "host=h port=6000 dbname=app user=relay password=s3cret",
-        "host=h,port=6000,dbname=app,user=relay,password=s3cret",
-        "host=h;port=6000;dbname=app;user=relay;password=s3cret",
-        "host=h; port=6000; dbname=app; user=relay; password=s3cret;",
-        "host=h&port=6000&dbname=app&user=relay&password=s3cret",
-        "host=h|port=6000|dbname=app|user=relay|password=s3cret",
-        "host=h\nport=6000\ndbname=app\nuser=relay\npassword=s3cret",
-        "port=6000;host=h;database=app;user=relay;password=s3cret",
-        "host=\"h\" port=\"6000\" dbname=\"app\" user=\"relay\" password=\"s3cret\"",
-        "host=h port=6000 database=app user=relay password=s3cret",
-        "host=h port=6000 user=relay password=s3cret dbname=app;",
-        "HOST=h PORT=6000 DBNAME=app USER=relay PASSWORD=s3cret",
-        "Host=h;Port=6000;Database=app;Username=relay;Password=s3cret;SSL Mode=Require;Trust Server Certificate=true",
-        "Host=h:6000;Database=app;Username=relay;Password='s3cret';Pooling=true;Maximum Pool Size=20;Timeout=15;",
-        "Server=h;Port=6000;Database=app;User Id=relay;Password=s3cret;",
-        "Data Source=h;Port=6000;Initial Catalog=app;UID=relay;PWD=s3cret",
-        "Host=h Port=6000 Database=app User=relay Password=s3cret",
-        "pgsql:host=h;port=6000;dbname=app;user=relay;password=s3cret",
-        "DATABASE_URL=\"host=h port=6000 dbname=app user=relay password=s3cret\"",
-        "NAME=app USER=relay PASSWORD=s3cret HOST=h PORT=6000",
-        "POSTGRES_HOST=h POSTGRES_PORT=6000 POSTGRES_DB=app POSTGRES_USER=relay POSTGRES_PASSWORD=s3cret",
-        "DB_HOST=h;DB_PORT=6000;DB_DATABASE=app;DB_USERNAME=relay;DB_PASSWORD=s3cret",
-        "postgres://relay:s3cret @h :6000/app",
-        "PGHOST=h PGPORT=6000 PGDATABASE=app PGUSER=relay PGPASSWORD=s3cret",
-        r#"{"username":"relay","password":"s3cret","engine":"postgres","host":"h","port":6000,"dbname":"app"}"#,
-    ];
-    texts.extend(others.map(str::to_owned));
-    let wrong: Vec<String> = texts
-        .iter()
-        .filter_map(|text| {
-            let seen = match parse(text, &[]) {
-                Ok(address) => summary(&address),
-                Err(error) => format!("{error}: {}", error.remedy()),
-            };
-            (seen != "h:6000/app as relay s3cret").then(|| format!("{text:?}\n    {seen}"))
-        })
-        .collect();
-    assert!(wrong.is_empty(), "{} of {} are misread:\n{}", wrong.len(), texts.len(), wrong.join("\n"));
-}
-
-#[test]
-fn a_password_may_have_marks_that_belong_into_percent_signs_where_it_can_only_end_in_one_place() {
-    let table = [
-        ("postgres://u:p@ss@h/d", "p@ss"),
-        ("postgres://u:p/ss@h/d", "p/ss"),
-        ("postgres://u:12/ss@h/d?sslmode=require", "12/ss"),
-        ("postgres://u:p ss@h/d", "p ss"),
-        ("postgres://u:p;ss=&x@h/d", "p;ss=&x"),
-        ("postgres://u:a@b/c@h:5432/d", "a@b/c"),
-        ("postgres://u:p#?ss@h/d", "p#?ss"),
-        ("Host=h;Database=d;Username=u;Password=a;b@c", "a;b@c"),
-        ("Host=h;Database=d;Username=u;Password=\"a;user=b\"", "a;user=b"),
-        ("host=h dbname=d user=u password='a;user=b'", "a;user=b"),
-    ];
-    for (text, password) in table {
-        let seen = parse(text, &[]).map_or_else(|error| error.to_string(), |address| summary(&address));
-        assert_eq!(seen, format!("h:5432/d as u {password}"), "{text}");
+fn the_url_of_an_application_may_name_its_driver_its_schema_and_its_pool() {
+    for url in [
+        "postgresql+psycopg://u@h/d?schema=shop",
+        "postgres://u@h/d?schema=shop&pgbouncer=true&connection_limit=5&pool_timeout=10&socket_timeout=3",
+        "postgres://u@h/d?search_path=shop&pool_max_conns=10&statement_cache_size=0",
+        "postgresql://u@h/d?serverVersion=16&charset=utf8&pool=5&conn_max_age=600&schema=shop",
+    ] {
+        let address = parse(url, &[]).unwrap();
+        assert_eq!(summary(&address), "h:5432/d as u -");
+        assert_eq!(address.options.as_deref(), Some("-c search_path=shop"));
     }
 }
 
@@ -230,12 +85,28 @@ fn what_is_not_clear_is_refused_with_its_cause() {
         ("postgres:u:p@h/d", "neither a postgres:// URL"),
         ("postgres://u:p@h/d,postgres://u:p@i/d", "the name of the database"),
         ("<postgres://u:p@h/d>", "neither a postgres:// URL"),
-        ("mysql://h/d", "mysql://, which is not Postgres"),
-        ("s3cret://h/d", "a scheme that does not belong to Postgres"),
-        ("file:///run/secrets/url", "WALPOST_DATABASE_URL_FILE"),
+        ("u:p@h:1/d", "neither a postgres:// URL"),
+        ("pgsql:host=h;dbname=d", "neither a postgres:// URL"),
+        (r#"{"host":"h","password":"p="}"#, "neither a postgres:// URL"),
+        ("mysql://h/d", "does not begin with postgres://"),
+        ("jdbc:postgresql://h/d", "does not begin with postgres://"),
+        ("DATABASE_URL=postgres://h/d", "an unknown setting"),
+        ("Host=h;Database=d;SSL Mode=Require", "separate the settings with spaces"),
+        ("user=u,password=p", "separate the settings with spaces"),
+        ("host=h database=d", "did you mean dbname?"),
+        ("postgres://u:p@ss@h/d", "as %40"),
+        ("postgres://u:p/ss@h/d", "as %40"),
+        ("postgres://u:12/ss@h/d", "%40"),
+        ("postgres://u:p\n@h/d", "a line break"),
+        ("postgres://h/d?ssl=true", "write sslmode=verify-full"),
+        ("postgres://h/d?sslmode=true", "sslmode in"),
+        ("postgres://h/d?SSLMode=require", "did you mean sslmode?"),
+        ("postgres://h/d?currentSchema=shop", "did you mean schema?"),
+        ("postgres://h/d?schema=shop;sslmode=require", "more than one"),
+        ("postgres://h/d?connect_timeout=10s", "an integer"),
+        ("postgres://h/d?my_pool_timeout=5", "an unknown setting"),
         ("postgres://u:${PASSWORD}@h/d", "an unexpanded variable"),
         ("postgres://{{ user }}@h/d", "an unexpanded variable"),
-        ("cG9zdGdyZXM6Ly91OnBAaC9k", "base64 --decode"),
         ("postgres://u:p@h\u{200b}/d", "the character U+200B as character 17 of 19"),
         ("host\u{2013}h", "a typographic dash as character 5 of 6"),
         ("-h h -U u d", "host=... user=... dbname=..."),
@@ -243,11 +114,11 @@ fn what_is_not_clear_is_refused_with_its_cause() {
         ("host=h user='o", "unclosed quote"),
         ("host=h password=two words", "single quotes"),
         ("host=h =x", "without `=`"),
-        ("host=h dbname=app;x", "without `=`"),
+        ("host=h dbname=app;x", "a `;`"),
         ("host=a,b port=1,2,3", "port lists 3 values for 2 hosts"),
         ("host=h hostaddr=10.0.0.1,10.0.0.2", "hostaddr lists 2 values"),
         ("host=h port=0", "port in the Postgres connection string must be a number from 1 to 65535"),
-        ("host=h:6000 port=5432", "port in"),
+        ("host=h:6000", "give the port separately"),
         ("host=h sslmode=verify", "sslmode in"),
         ("host=h hostaddr=h", "hostaddr in"),
         ("host=h connect_timeout=x", "connect_timeout in"),

@@ -18,7 +18,7 @@ use super::profiles::Profiles;
 use super::variable;
 use crate::config::redact;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
-use crate::files::{SECRET_BYTES_MAX, SETTINGS_BYTES_MAX, read_limited};
+use crate::files::{SECRET_BYTES_MAX, SETTINGS_BYTES_MAX, read_text};
 use crate::units::human_bytes;
 
 /// The timeout is short, because the instance metadata service does not respond outside of EC2.
@@ -79,7 +79,8 @@ struct CredentialIo {
 
 impl FileRead for CredentialIo {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
-        read_limited(path.as_ref(), SETTINGS_BYTES_MAX)
+        read_text(path.as_ref(), SETTINGS_BYTES_MAX)
+            .map(String::into_bytes)
             .map_err(|error| Error::config_invalid(format!("{}: {error}", redact::path(path.as_ref()))))
     }
 }

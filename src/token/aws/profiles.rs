@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use super::variable;
 use crate::config::redact;
 use crate::diagnosis::Diagnosis;
-use crate::files::{SETTINGS_BYTES_MAX, read_limited};
+use crate::files::{SETTINGS_BYTES_MAX, lossy_text, read_limited};
 
 /// The settings of one profile in one file.
 pub(crate) type Section = HashMap<String, String>;
@@ -71,7 +71,7 @@ fn read_file(path_variable: &str, default: &str) -> Result<Vec<(String, Section)
     let in_home = path.strip_prefix("~/").and_then(|rest| Some(std::env::home_dir()?.join(rest)));
     let path = in_home.unwrap_or_else(|| PathBuf::from(path));
     let sections = match read_limited(&path, SETTINGS_BYTES_MAX) {
-        Ok(bytes) => parse(&String::from_utf8_lossy(&bytes)),
+        Ok(bytes) => lossy_text(&bytes).map_err(|error| error.to_string()).and_then(|text| parse(&text)),
         Err(error) if error.kind() == ErrorKind::FileTooLarge => Err(error.to_string()),
         Err(error) if error.kind() == ErrorKind::PermissionDenied && named.is_some() => Err(error.to_string()),
         // The default files are often out of reach, for example under systemd's `ProtectHome`.
@@ -90,7 +90,7 @@ fn parse(text: &str) -> Result<Vec<(String, Section)>, String> {
     let mut sections = Vec::<(String, Section)>::new();
     // The key and the indentation of the last setting. Lines that are indented further belong to its value.
     let mut last = None::<(String, usize)>;
-    for (line, number) in text.trim_start_matches('\u{feff}').lines().zip(1..) {
+    for (line, number) in text.replace("\r\n", "\n").split(['\n', '\r']).zip(1..) {
         let (indentation, line) = (line.len() - line.trim_start().len(), line.trim());
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;

@@ -21,8 +21,10 @@ pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
         line.push_str(part);
         let (name, value) = split(&line);
         let unescaped = |text| unescape(text).ok_or_else(|| format!("line {number} has an invalid \\u escape"));
-        // An environment file can have quotes around its values.
-        options.insert(unescaped(name)?, normalize::clean(&unescaped(value)?).into());
+        let (name, value) = (unescaped(name)?, unescaped(value)?);
+        // A variable in an environment file can have quotes around its value. Those of a property belong to the value.
+        let is_variable = !name.contains(char::is_lowercase);
+        options.insert(name, if is_variable { normalize::clean(&value) } else { normalize::trim(&value) }.into());
     }
     Ok(options)
 }

@@ -1,12 +1,10 @@
-//! Resolves a name to its setting, whether it is spelled `on-poison`, `onPoison` or `WALPOST_ON_POISON`, or comes from
-//! another program.
+//! Finds the setting that the user meant by a wrong name, for the error message. No such name is ever accepted.
 
-use super::normalize::fold;
 use super::problem::nearest;
 use super::settings::{SETTINGS, Setting};
 
-/// The unambiguous alternative names of each setting, in folded form.
-const ALIASES: &[(&str, &str)] = &[
+/// The names that other programs have for a setting, in folded form.
+const SYNONYMS: &[(&str, &str)] = &[
     (
         "postgres.url",
         "url dsn dburl dbdsn databaseuri databasedsn pgurl pguri pgdsn postgresuri postgresdsn postgresqlurl \
@@ -26,7 +24,7 @@ const ALIASES: &[(&str, &str)] = &[
     ("log.level", "log logfilter logginglevel"),
 ];
 
-/// Names that suggest a setting but are not accepted for it, because their values have a different format.
+/// Names that only hint at a setting, because their values have a different format.
 const RELATED: &[(&str, &str)] = &[
     ("http.listen", "port httpport adminport metricsport healthport"),
     ("log.level", "v verbose verbosity debug quiet q"),
@@ -38,21 +36,25 @@ const RELATED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Returns the setting whose key, flag, variable or alias matches `name`, in any spelling.
-pub(crate) fn setting(name: &str) -> Option<&'static Setting> {
+/// Removes case and punctuation from a name, so that `on-poison`, `onPoison` and `ON_POISON` are equal.
+pub(super) fn fold(name: &str) -> String {
+    name.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect()
+}
+
+/// Returns the setting for which `name` clearly stands: its key, flag or variable in any spelling, or a synonym.
+pub(super) fn meant(name: &str) -> Option<&'static Setting> {
     let name = fold(name).trim_start_matches("walpost").to_owned();
     let own = SETTINGS.iter().find(|setting| names(setting).any(|own| own == name));
-    own.or_else(|| listed(ALIASES, &name))
+    own.or_else(|| listed(SYNONYMS, &name))
 }
 
-/// Returns the secret setting to which a name such as `password_file` refers.
-pub(crate) fn of_secret_file(name: &str) -> Option<&'static Setting> {
-    let (base, end) = name.split_at_checked(name.len().checked_sub("_file".len())?)?;
-    setting(base).filter(|setting| fold(end) == "file" && setting.is_secret())
+/// Returns the secret setting for whose file a name such as `db-password-file` stands.
+pub(super) fn meant_secret_file(name: &str) -> Option<&'static Setting> {
+    meant(fold(name).strip_suffix("file")?).filter(|setting| setting.is_secret())
 }
 
-/// Returns the setting that was most likely meant by an unknown name.
-pub(crate) fn suggestion(name: &str) -> Option<&'static Setting> {
+/// Returns the setting that was most likely meant by an unknown name, which may also be mistyped.
+pub(crate) fn likely(name: &str) -> Option<&'static Setting> {
     let folded = fold(name);
     let leaf = fold(name.rsplit('.').next().unwrap_or(name));
     let by_leaf = || {
@@ -65,7 +67,7 @@ pub(crate) fn suggestion(name: &str) -> Option<&'static Setting> {
         let near = nearest(&folded, known.iter().map(|(name, _)| name.as_str()))?;
         known.iter().find(|(name, _)| name == near).map(|(_, setting)| *setting)
     };
-    listed(RELATED, &folded).or_else(|| setting(&leaf)).or_else(by_leaf).or_else(by_spelling)
+    meant(name).or_else(|| listed(RELATED, &folded)).or_else(|| meant(&leaf)).or_else(by_leaf).or_else(by_spelling)
 }
 
 fn names(setting: &'static Setting) -> impl Iterator<Item = String> {
@@ -85,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_spellings_of_a_name_resolve_to_one_setting() {
+    fn each_spelling_of_a_name_stands_for_one_setting() {
         for (name, key) in [
             ("on-poison", "on_poison"),
             ("onPoison", "on_poison"),
@@ -100,10 +102,10 @@ mod tests {
             ("LOG", "log.level"),
             ("WALPOST_SLOT", "postgres.slot"),
         ] {
-            assert_eq!(setting(name).map(|setting| setting.key), Some(key), "{name}");
+            assert_eq!(meant(name).map(|setting| setting.key), Some(key), "{name}");
         }
-        let aliases = ALIASES.iter().chain(RELATED).flat_map(|(_, names)| names.split_ascii_whitespace().map(fold));
-        let mut all: Vec<String> = aliases.chain(SETTINGS.iter().map(|setting| fold(setting.key))).collect();
+        let listed = SYNONYMS.iter().chain(RELATED).flat_map(|(_, names)| names.split_ascii_whitespace().map(fold));
+        let mut all: Vec<String> = listed.chain(SETTINGS.iter().map(|setting| fold(setting.key))).collect();
         all.sort();
         assert!(all.windows(2).all(|pair| pair[0] != pair[1]), "a name with two meanings: {all:?}");
     }
@@ -118,8 +120,8 @@ mod tests {
             ("slto", "postgres.slot"),
             ("max_rows", "parked.max_rows"),
         ] {
-            assert_eq!(suggestion(name).map(|setting| setting.key), Some(key), "{name}");
+            assert_eq!(likely(name).map(|setting| setting.key), Some(key), "{name}");
         }
-        assert!(suggestion("frobnicate").is_none());
+        assert!(likely("frobnicate").is_none());
     }
 }
