@@ -63,6 +63,7 @@ pub mod session;
 pub mod shutdown;
 pub(crate) mod start;
 mod unread_events;
+mod vanished_row;
 pub mod visibility;
 mod window;
 

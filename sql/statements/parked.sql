@@ -197,6 +197,11 @@ FROM (SELECT id, state, error, slot_name IN (SELECT slot_name FROM pg_replicatio
 -- first row has a value, and a second row shows that the reference is ambiguous.
 SELECT CASE WHEN row_number() OVER () = 1 THEN value END FROM outbox_messages WHERE is_row LIMIT 2
 
+-- name: row_is_gone
+-- Returns whether the row of a large value has been deleted, which is unknown if row security can hide it. The
+-- placeholders are outbox_messages and is_row. $1 the table's name.
+SELECT NOT row_security_active($1::text) AND NOT EXISTS (SELECT FROM outbox_messages WHERE is_row)
+
 -- name: text
 -- An expression for a column's text as the stream carries it, which is in UTF-8 unless the database has no encoding.
 -- The placeholder payload stands for the column.

@@ -113,6 +113,8 @@ pub enum ControlConnectionEvent {
         added: ParkedSize,
         flushed: Lsn,
     },
+    /// The messages of the oldest [`ControlConnectionRequest::Park`] must stay in the WAL, because one would be lost.
+    NotParked(Diagnosis),
     /// The size of the parked table. It is read after a lost response, because a repeated statement reports too small a
     /// change.
     ParkedSize(ParkedSize),

@@ -123,6 +123,11 @@ impl ParkingBuffer {
         if batch.is_empty() { None } else { Some(batch) }
     }
 
+    /// Returns the oldest ticket of the batch that is being written.
+    pub(super) fn first_in_batch(&self) -> Option<Ticket> {
+        self.writing.first().map(|(ticket, ..)| *ticket)
+    }
+
     /// Records that the batch was committed before the position `flushed`, and returns its tickets.
     pub(super) fn on_committed(&mut self, added: ParkedSize, flushed: Lsn) -> impl ExactSizeIterator<Item = Ticket> {
         self.unpassed.extend(self.writing.iter().map(|(_, commit_lsn, _)| (*commit_lsn, flushed)).min());

@@ -342,6 +342,10 @@ impl<'a, S: Transport> Session<'a, S> {
             ControlConnectionEvent::Parked { added, flushed } => {
                 self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))
             }
+            ControlConnectionEvent::NotParked(objection) => {
+                publisher.on_not_parked(objection);
+                self.report_state(now);
+            }
             ControlConnectionEvent::ParkedSize(size) => {
                 // Deletions whose response was lost have freed space, and a poll may find nothing.
                 if publisher.on_parked_size(size) {

@@ -14,7 +14,7 @@ use crate::store::parked_queues::{
 use crate::store::receipts::{ReceiptStore, with_identities};
 use crate::units::Lsn;
 
-mod in_table;
+pub(crate) mod in_table;
 pub(crate) mod left_behind;
 mod loading;
 mod misrouted;

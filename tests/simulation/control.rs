@@ -245,6 +245,11 @@ impl ControlDatabase for SimulatedControl {
         self.commit(sql, |_| ()).await
     }
 
+    /// No simulated value is large enough to be parked by reference.
+    async fn objection_to_parking(&self, _: &SqlConnection, _: &[ParkedMessage]) -> Answer<Option<Diagnosis>> {
+        Ok(None)
+    }
+
     async fn park(
         &mut self,
         sql: &SqlConnection,

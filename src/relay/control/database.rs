@@ -82,6 +82,13 @@ pub trait ControlDatabase {
     async fn sign_off(&self, connection: &Self::Connection) -> Answer<()>;
     async fn reserve_slot(&self, connection: &Self::Connection) -> Answer<()>;
 
+    /// Returns why parking these messages would lose one of them.
+    async fn objection_to_parking(
+        &self,
+        connection: &Self::Connection,
+        messages: &[ParkedMessage],
+    ) -> Answer<Option<Diagnosis>>;
+
     /// Returns the size of the messages that were not in the table yet, and a position after their commit.
     async fn park(
         &mut self,

@@ -14,6 +14,7 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::names::TableName;
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::relay::vanished_row;
 use crate::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
 use crate::store::parked::{self, ActionableMessage, ParkedSize, ParkedStore, RequestWatch, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, ParkedMessage};
@@ -137,6 +138,14 @@ impl ControlDatabase for PostgresControl {
 
     async fn reserve_slot(&self, session: &SqlSession) -> Answer<()> {
         Ok(within(leader::reserve_slot(session, self.slot())).await?)
+    }
+
+    async fn objection_to_parking(
+        &self,
+        session: &SqlSession,
+        messages: &[ParkedMessage],
+    ) -> Answer<Option<Diagnosis>> {
+        Ok(within(vanished_row::objection(session, &self.context.outbox, messages)).await?)
     }
 
     async fn park(

@@ -297,6 +297,9 @@ impl<D: ControlDatabase> ControlWorker<D> {
     }
 
     async fn park(&mut self, connection: &D::Connection, messages: &[ParkedMessage]) -> Result<Event, ConnectionEnd> {
+        if let Some(objection) = self.database.objection_to_parking(connection, messages).await? {
+            return Ok(Event::NotParked(objection));
+        }
         let answer = self.database.park(connection, messages).await;
         // A statement whose response was lost, in this session or in the previous one, may have parked the others.
         let has_added_all = matches!(&answer, Ok(Ok((added, _))) if added.messages >= messages.len() as u64);

@@ -5,6 +5,7 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher};
 use crate::kafka::SinkWaitReason;
 use crate::postgres::{Client, QueryError};
+use crate::relay::vanished_row;
 use crate::store::parked::ParkedStore;
 
 /// The reason why a step has failed.
@@ -32,6 +33,14 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
         let mut parked = 0;
         while let Some(batch) = self.next_parked_batch() {
+            // A row that was just read from the table has no other copy for which a stop could wait.
+            if self.mode.is_streamed()
+                && let Some(objection) =
+                    vanished_row::objection(client, self.outbox, &batch).await.map_err(StepError::Parking)?
+            {
+                self.on_not_parked(objection);
+                break;
+            }
             let (added, flushed) = store.park(client, &batch).await.map_err(StepError::Parking)?;
             parked += self.on_parked(added, flushed);
         }

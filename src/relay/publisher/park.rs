@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::{PublishObserver, Publisher};
 use crate::config::OnRouteError;
+use crate::diagnosis::Diagnosis;
 use crate::kafka::{BlockedTopic, Ticket};
 use crate::message::outbox::Mapping;
 use crate::message::router::Record;
@@ -280,6 +281,16 @@ impl<O: PublishObserver> Publisher<'_, O> {
             }
             must_wait
         })
+    }
+
+    /// Stops before the batch, whose rows stay unsettled. No later batch is written.
+    pub(crate) fn on_not_parked(&mut self, objection: Diagnosis) {
+        if let Some(ticket) = self.parking.first_in_batch() {
+            self.window.sink.freeze(ticket);
+        }
+        // Space in the table would not end this stop.
+        self.parking.full = false;
+        self.stopped = Some(objection);
     }
 
     /// Settles the rows of the batch that was committed, and returns their number.

@@ -1,9 +1,10 @@
-//! Reads the large values that stayed in the outbox when their messages were parked by reference.
+//! Finds and reads the large values that stay in the outbox when their messages are parked by reference.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use tokio_postgres::error::SqlState;
 
 use super::ActionableMessage;
 use crate::names::{quote_ident, quote_literal};
@@ -16,6 +17,9 @@ use crate::store::parked_queues::reference::{self, ValueReference};
 /// The timeout for reading one value. It is below the control connection's statement timeout, so that a slow value
 /// fails only its own message.
 const READ_WITHIN: Duration = Duration::from_secs(8);
+
+/// Without an index on its id, or behind a migration's lock, a row must not delay parking for long.
+const FIND_WITHIN: &str = "SET LOCAL statement_timeout = '3s'";
 
 /// Truncates `messages` before the second one with a value in the outbox, so that at most one such value is in memory.
 pub(super) fn shorten(messages: &mut Vec<ActionableMessage>) {
@@ -98,33 +102,73 @@ fn columns_of(row: &mut serde_json::Value) -> Option<&mut Vec<serde_json::Value>
     }
 }
 
+/// Returns the reference to a value that this message leaves in the outbox. All its references lead to the same row.
+pub(crate) fn reference_of(row: &ParkedRow) -> Option<ValueReference> {
+    match row {
+        ParkedRow::Record(details) => details.in_table.clone(),
+        ParkedRow::Columns(json) if json.contains("\"in_table\"") => {
+            let mut json = serde_json::from_str(json).ok()?;
+            columns_of(&mut json)?.iter().find_map(|column| reference::from_json(column.get(2)?))
+        }
+        ParkedRow::Columns(_) => None,
+    }
+}
+
+/// Returns whether the row, or its table, certainly no longer exists. It does not read the value.
+pub(crate) async fn is_gone(client: &Client, reference: &ValueReference) -> Result<bool, QueryError> {
+    let Some(is_row) = row_condition(client, reference).await? else { return Ok(false) };
+    let table = qualified_table(reference);
+    let select = fill(statement!(parked, row_is_gone), &[("outbox_messages", &table), ("is_row", &is_row)]);
+    let outbox = query::read(client, "the row of a large message");
+    // Dropping the transaction rolls it back.
+    let _transaction = outbox.begin(FIND_WITHIN).await?;
+    match outbox.one(&select, &[&table]).await {
+        Err(error) if error.sqlstate() == Some(SqlState::UNDEFINED_TABLE.code()) => Ok(true),
+        // The role may not read the table, or the search has taken too long.
+        Err(error) if error.sqlstate().is_some() => Ok(false),
+        result => result,
+    }
+}
+
+fn qualified_table(reference: &ValueReference) -> String {
+    format!("{}.{}", quote_ident(&reference.schema), quote_ident(&reference.table))
+}
+
+/// Returns the name, the type's OID and the text of each column that identifies the row.
+fn key_of(reference: &ValueReference) -> Vec<(String, u32, String)> {
+    let ValueReference { id_column, id_type_oid, id, key, .. } = reference;
+    if key.is_empty() { vec![(id_column.clone(), *id_type_oid, id.clone())] } else { key.clone() }
+}
+
+/// Returns the SQL condition for the row, or `None` if the type of a key column no longer exists.
+async fn row_condition(client: &Client, reference: &ValueReference) -> Result<Option<String>, QueryError> {
+    let types = query::read(client, "the type of the outbox's id");
+    let mut conditions = Vec::new();
+    for (name, oid, text) in key_of(reference) {
+        let id_type = types.first::<Option<String>>(statement!(parked, type_name), &[&i64::from(oid)]).await?;
+        let Some(id_type) = id_type.flatten() else { return Ok(None) };
+        conditions.push(format!("{} = {}::text::{id_type}", quote_ident(&name), quote_literal(&text)));
+    }
+    Ok(Some(conditions.join(" AND ")))
+}
+
 /// Reads one value. The outer error concerns the connection or the server, and the inner error concerns only this
 /// value.
 async fn read(client: &Client, reference: &ValueReference) -> Result<Result<Bytes, String>, QueryError> {
-    let ValueReference { schema, table, column, type_oid, id_column, id_type_oid, id, key, bytes } = reference;
-    let by_id = [(id_column.clone(), *id_type_oid, id.clone())];
-    let key = if key.is_empty() { &by_id } else { key.as_slice() };
-    let values: Vec<String> = key.iter().map(|(name, _, text)| format!("{name} = {text}")).collect();
+    let ValueReference { schema, table, column, type_oid, bytes, .. } = reference;
+    let values: Vec<String> = key_of(reference).iter().map(|(name, _, text)| format!("{name} = {text}")).collect();
     let named = format!("{schema}.{table} with {}", values.join(" and "));
     let outbox = query::read(client, "the value of a parked message");
-    let mut conditions = Vec::new();
-    for (name, oid, text) in key {
-        let oid = i64::from(*oid);
-        let Some(id_type) = outbox.first::<Option<String>>(statement!(parked, type_name), &[&oid]).await?.flatten()
-        else {
-            return Ok(Err(format!(
-                "the type of the id column no longer exists, so the row in {named} cannot be read"
-            )));
-        };
-        conditions.push(format!("{} = {}::text::{id_type}", quote_ident(name), quote_literal(text)));
-    }
+    let Some(is_row) = row_condition(client, reference).await? else {
+        return Ok(Err(format!("the type of the id column no longer exists, so the row in {named} cannot be read")));
+    };
     let column = quote_ident(column);
     let value = match *type_oid {
         BYTEA_OID => column,
         _ => fill(statement!(parked, text), &[("payload", &column)]),
     };
-    let table = format!("{}.{}", quote_ident(schema), quote_ident(table));
-    let words = [("value", value.as_str()), ("outbox_messages", &table), ("is_row", &conditions.join(" AND "))];
+    let table = qualified_table(reference);
+    let words = [("value", value.as_str()), ("outbox_messages", &table), ("is_row", &is_row)];
     let select = fill(statement!(parked, value), &words);
     Ok(match timeout(READ_WITHIN, outbox.all::<Option<Vec<u8>>>(&select, &[])).await {
         Ok(Ok(rows)) if rows.len() > 1 => Err(format!(

@@ -86,6 +86,41 @@ fn a_huge_value_is_parked_by_reference_and_retried_from_the_outbox_slow() {
     }
 }
 
+/// The WAL has the only copy of such an event, so a reference to its row would lose it.
+#[test]
+fn a_huge_value_whose_row_is_deleted_stays_in_the_wal_slow() {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    let outbox = NumberedOutbox::new(&postgres, kafka);
+    let write_and_delete = |key: &str| {
+        outbox.sql.execute(&format!(
+            "begin;
+             insert into outbox_messages (aggregate_type, aggregate_id, event_type, topic, payload)
+             values ('a', '{key}', 'e', '{}', to_jsonb(repeat('x', {LARGE})));
+             delete from outbox_messages;
+             commit",
+            outbox.topic
+        ));
+    };
+    let catch_up = outbox.fixture.walpost("run --until-caught-up");
+    write_and_delete("k");
+    let relay = outbox.fixture.walpost("run").spawn();
+    relay.wait_state("stopped", seconds(120));
+    let (_, said) = relay.readyz();
+    assert!(said.contains("its row no longer exists") && said.contains("on_poison = \"skip\""), "{said}");
+    relay.kill9();
+    kafka.alter_topic(&outbox.topic, &[("max.message.bytes", "90000000")]);
+    catch_up.succeeds(seconds(120));
+    assert_eq!((kafka.count(&[&outbox.topic]), listed(&outbox).len()), (1, 0));
+
+    // A row without a key is parked as its columns.
+    write_and_delete("");
+    let refused = catch_up.output(seconds(120));
+    assert!(refused.code == 100 && refused.stderr.contains("its row no longer exists"), "{}", refused.stderr);
+    outbox.fixture.walpost("run --until-caught-up").env("WALPOST_ON_POISON", "skip").succeeds(seconds(120));
+    catch_up.succeeds(seconds(60));
+    assert_eq!((kafka.count(&[&outbox.topic]), listed(&outbox).len()), (1, 0));
+}
+
 /// A `bytea` of 600 MB fits into a row, but its hexadecimal form exceeds the server's buffer limit, so the stream
 /// always fails at the same position. The relay detects this, reports a remedy, and does not retry in a tight loop.
 /// After the remedy, all other rows arrive.

@@ -165,6 +165,10 @@ impl ControlDatabase for &ScriptedDatabase {
         Ok(self.outcome())
     }
 
+    async fn objection_to_parking(&self, _: &Self::Connection, _: &[ParkedMessage]) -> Answer<Option<Diagnosis>> {
+        Ok(None)
+    }
+
     async fn park(
         &mut self,
         _: &Self::Connection,
