@@ -242,19 +242,30 @@ pub(crate) fn unknown(name: &str) -> String {
     }
 }
 
-/// Returns a warning if credentials are set but not used. This is not an error, because the broker may not require
-/// them.
+/// Returns a warning if credentials are set, but the protocol only encrypts. This is not an error, because the broker may
+/// not require them.
 pub(crate) fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<String> {
     let set =
         ["sasl.mechanism", "sasl.username", "sasl.password"].into_iter().find(|name| properties.contains_key(*name))?;
-    match properties.get(PROTOCOL).map(Secret::expose) {
-        None => Some(format!(
-            "{set} is ignored, because {PROTOCOL} is not set, so walpost connects to Kafka without encryption or \
-             authentication. Set {PROTOCOL} to sasl_ssl, or to sasl_plaintext for authentication without encryption"
-        )),
-        Some("ssl") => Some(format!("{set} is ignored, because {PROTOCOL} is ssl. Set it to sasl_ssl to log in")),
-        Some(_) => None,
+    let only_encrypts = properties.get(PROTOCOL)?.expose() == "ssl";
+    only_encrypts.then(|| format!("{set} is ignored, because {PROTOCOL} is ssl. Set it to sasl_ssl to log in"))
+}
+
+/// Without a protocol, librdkafka would ignore the properties for a login and for TLS, and send events unencrypted.
+pub(crate) fn missing_protocol(properties: &BTreeMap<String, Secret>) -> Option<String> {
+    if properties.contains_key(PROTOCOL) {
+        return None;
     }
+    let first_with = |prefix: &str| properties.keys().find(|name| name.starts_with(prefix));
+    let (set, choices) = match (first_with("sasl."), first_with("ssl.")) {
+        (Some(name), _) => (name, "sasl_ssl, or sasl_plaintext for a login without encryption"),
+        (None, Some(name)) => (name, "ssl"),
+        (None, None) => return None,
+    };
+    Some(format!(
+        "is not set, so {set} would be ignored, and events would travel to Kafka without encryption or a login; choose \
+         {choices}, or plaintext if the brokers need neither"
+    ))
 }
 
 /// Returns the missing property and its error message if librdkafka would accept the properties, but could never log in
@@ -262,7 +273,7 @@ pub(crate) fn unused_login(properties: &BTreeMap<String, Secret>) -> Option<Stri
 pub(crate) fn login(properties: &BTreeMap<String, Secret>) -> Option<(&'static str, String)> {
     let get = |name: &str| properties.get(name).map(Secret::expose);
     let mechanisms = "PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER";
-    let protocol = get(PROTOCOL)?;
+    let Some(protocol) = get(PROTOCOL) else { return Some((PROTOCOL, missing_protocol(properties)?)) };
     if !protocol.starts_with("sasl") {
         return None;
     }
@@ -432,7 +443,10 @@ mod tests {
         };
         let login = "username=u password=p";
         for (text, missing) in [
-            (login.to_owned(), None),
+            (login.to_owned(), Some(PROTOCOL)),
+            ("sasl.oauthbearer.method=oidc".to_owned(), Some(PROTOCOL)),
+            ("ssl.certificate.location=client.pem".to_owned(), Some(PROTOCOL)),
+            ("ssl.ca.location=ca.pem".to_owned(), Some(PROTOCOL)),
             (format!("protocol=sasl_ssl {login}"), Some("sasl.mechanism")),
             ("protocol=sasl_ssl sasl.mechanism=PLAIN username=u".to_owned(), Some("sasl.password")),
             ("protocol=sasl_ssl sasl.mechanism=OAUTHBEARER".to_owned(), Some("sasl.oauthbearer.method")),
@@ -447,7 +461,6 @@ mod tests {
             assert_eq!(problem(&text), missing, "{text}");
         }
         let mut properties = BTreeMap::from([("sasl.username".to_owned(), Secret::new("u"))]);
-        assert!(unused_login(&properties).is_some_and(|text| text.contains(PROTOCOL)));
         properties.insert(PROTOCOL.to_owned(), Secret::new("ssl"));
         assert!(unused_login(&properties).is_some_and(|text| text.contains("sasl_ssl")));
         properties.insert(PROTOCOL.to_owned(), Secret::new("plaintext"));

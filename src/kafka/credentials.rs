@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use rdkafka::ClientConfig;
-use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
+use crate::config::kafka::{PROTOCOL, missing_protocol};
 use crate::config::{self, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::ffi::AsNativeClient;
@@ -67,6 +68,10 @@ impl Credentials {
     /// Returns the credentials that all clients with these settings share. They are renewed while one of them exists.
     pub(crate) fn of(settings: &Settings) -> KafkaResult<Arc<Credentials>> {
         static SHARED: Mutex<Vec<Weak<Credentials>>> = Mutex::new(Vec::new());
+        // Commands that need Kafka only in some cases have not checked this when they loaded their settings.
+        if let Some(problem) = missing_protocol(&settings.kafka.properties) {
+            return Err(KafkaError::ClientCreation(format!("{PROTOCOL} {problem}")));
+        }
         let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
         shared.retain(|credentials| credentials.strong_count() > 0);
         if let Some(credentials) = shared.iter().filter_map(Weak::upgrade).find(|it| it.settings == settings.kafka) {

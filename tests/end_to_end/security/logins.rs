@@ -27,7 +27,7 @@ fn doctor_and_the_relay_name_the_refused_credential_slow() {
         (doctor().env("WALPOST_KAFKA_SASL_PASSWORD", "planted-secret"), "sasl.password", "sasl.password"),
         (doctor().env("WALPOST_KAFKA_SASL_MECHANISM", "PLAIN"), "sasl.mechanism PLAIN", "sasl.mechanism"),
         (doctor().env_path("WALPOST_KAFKA_SSL_CA_LOCATION", &stranger.path), "broker's certificate", "ssl.ca.location"),
-        (without_protocol("doctor --json"), "closed the connection", "security.protocol is not set"),
+        (doctor().env("WALPOST_KAFKA_SECURITY_PROTOCOL", "plaintext"), "closed the connection", "security.protocol"),
         (oidc.env("WALPOST_KAFKA_SASL_OAUTHBEARER_TOKEN_ENDPOINT_URL", &endpoint_url), &endpoint_url, &endpoint_url),
     ];
     std::thread::scope(|scope| {
@@ -46,8 +46,8 @@ fn doctor_and_the_relay_name_the_refused_credential_slow() {
             });
         }
     });
-    let relay = without_protocol("run").spawn();
-    wait_for(seconds(30), "the missing protocol to be named", || {
-        relay.get("/readyz").is_ok_and(|(_, body)| body.contains("security.protocol is not set"))
-    });
+    for arguments in ["doctor", "run", "config check"] {
+        let refused = without_protocol(arguments).output(seconds(30));
+        assert!(refused.code == 78 && format!("{refused:?}").contains("security.protocol"), "{refused:?}");
+    }
 }
