@@ -47,8 +47,9 @@ impl ConnectionDiagnoser {
             _ if CERTIFICATE_ALERTS.iter().any(|alert| error.contains(alert)) => self.client_certificate(),
             _ if error.contains("certificate verify failed") || error.contains("verify broker certificate") => (
                 "the broker's certificate cannot be verified".to_owned(),
-                "set ssl.ca.location to the CA certificate that signed it, and check that it has not expired and names \
-                 the broker's host"
+                "set ssl.ca.location to the CA certificate that signed it, and check that it has not expired and has \
+                 the broker's host as a subject alternative name (subjectAltName), because OpenSSL 4.1 and later ignore \
+                 the common name"
                     .to_owned(),
             ),
             Code::Authentication if error.contains(TOKEN_FAILED) => self.token_request(),
