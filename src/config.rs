@@ -207,12 +207,13 @@ impl fmt::Display for TopicsCreate {
     }
 }
 
-/// The section `[topics]`, which controls the creation of topics.
+/// The section `[topics]`, which controls the creation of topics and their replicas.
 #[derive(Clone, Debug)]
 pub struct Topics {
     pub create: TopicsCreate,
     /// The configuration of the topics that walpost creates.
     pub config: BTreeMap<String, String>,
+    pub allow_single_replica: bool,
 }
 
 /// The section `[route]`, which selects the rows to publish and their topics and partitions.

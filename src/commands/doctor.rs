@@ -86,7 +86,8 @@ pub async fn run(
 
 /// Runs the checks that depend on the rows of the tables, which include the Kafka checks.
 async fn rows_and_kafka(settings: &Settings, samples: Vec<rows::TableSample>) -> ServerCheckResults {
-    let mut results = kafka::look(settings, rows::topics(&samples)).await;
+    let used = kafka::UsedTopics { of_recent_rows: rows::topics(&samples), noted: rows::noted_topics(settings).await };
+    let mut results = kafka::look(settings, used).await;
     results.checks.extend(samples.iter().flat_map(rows::TableSample::checks));
     let verdict = tokio::task::spawn_blocking(move || switch::verdicts(&samples));
     results.checks.extend(verdict.await.expect("a panic ends the process"));

@@ -52,7 +52,8 @@ pub struct RunArgs {
 impl RunArgs {
     /// Runs the relay. `events` collects the logged warnings and errors for the status.
     pub async fn run(&self, settings: &Settings, events: Events, console: &mut Console<'_>) -> Fallible {
-        let settings = Settings { is_development: self.dev, ..settings.clone() };
+        let mut settings = Settings { is_development: self.dev, ..settings.clone() };
+        settings.topics.allow_single_replica |= self.dev;
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
             true => to_stdout::run(settings, self, console.out).await,

@@ -53,7 +53,7 @@ fn blank() -> Settings {
         shard: None,
         postgres: Postgres::default(),
         kafka: Kafka::default(),
-        topics: Topics { create: TopicsCreate::Broker, config: BTreeMap::new() },
+        topics: Topics { create: TopicsCreate::Broker, config: BTreeMap::new(), allow_single_replica: false },
         route: Route { partitioner: Partitioner::Murmur2, on_moved_keys: OnMovedKeys::Stop },
         headers: Headers::default(),
         read_back: true,

@@ -286,7 +286,8 @@ pub static SETTINGS: &[Setting] = &[
         }),
         "How missing topics are created. `broker` relies on the broker's automatic topic creation. With `never`, you \
          must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates them. \
-         `replication=-1` selects the broker's default replication factor",
+         `replication=-1` selects the broker's default replication factor. In a cluster of several brokers, walpost \
+         replaces a default of one replica with up to three",
     )
     .flag("topics-create")
     .default("broker"),
@@ -297,6 +298,13 @@ pub static SETTINGS: &[Setting] = &[
     )
     .unset("the broker's defaults apply", "{ \"retention.ms\" = \"604800000\" }")
     .empty("the broker's defaults apply"),
+    Setting::new(
+        "topics.allow_single_replica",
+        Kind::Switch(|c, on| c.topics.allow_single_replica = on),
+        "Whether walpost publishes to a topic with a single replica in a cluster of several brokers. The failure of one \
+         disk then loses events, unless the cluster keeps its records in object storage",
+    )
+    .default("false"),
     Setting::new(
         "route.topic",
         text!(printable, main.topic),

@@ -4,4 +4,6 @@ pub(crate) mod client;
 pub(crate) mod commands;
 mod creation;
 pub(super) mod metadata_worker;
+mod missing_topics;
+pub(super) mod replicas;
 pub(crate) mod rights;

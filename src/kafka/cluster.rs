@@ -10,6 +10,7 @@ use rdkafka::client::{Client, ClientContext};
 use rdkafka::metadata::{Metadata, MetadataBroker};
 
 use crate::diagnosis::Diagnosis;
+use crate::kafka::admin::replicas::ClusterSize;
 use crate::kafka::direct::FailedAddresses;
 use crate::kafka::ffi;
 
@@ -25,6 +26,7 @@ pub struct KnownCluster {
     id: OnceLock<String>,
     /// The advertised addresses of its brokers, separated by commas.
     addresses: Mutex<String>,
+    pub(super) size: ClusterSize,
     /// This outlives each direct producer, so that its replacement does not repeat a choice that has failed.
     pub(super) failed_addresses: Arc<FailedAddresses>,
 }

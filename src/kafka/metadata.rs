@@ -76,6 +76,10 @@ impl TopicInfo {
         self.replication != 1
     }
 
+    pub(super) fn named(name: &str, metadata: &Metadata) -> Result<TopicInfo, TopicProblem> {
+        TopicInfo::of(metadata.topics().iter().find(|topic| topic.name() == name).ok_or(Code::UnknownTopic)?)
+    }
+
     /// Fails unless some partition has a leader. Metadata does not include the settings.
     pub(super) fn of(topic: &MetadataTopic) -> Result<TopicInfo, TopicProblem> {
         if let Some(error) = topic.error() {
@@ -86,7 +90,7 @@ impl TopicInfo {
         }
         Ok(TopicInfo {
             partitions: u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX),
-            replication: topic.partitions().iter().map(|partition| partition.replicas().len()).min().unwrap_or(0),
+            replication: replication(topic),
             max_message_bytes: None,
             min_insync_replicas: None,
             unclean_election: false,
@@ -146,6 +150,11 @@ impl UnderMinIsr {
     pub fn is_certain(&self) -> bool {
         self.in_sync < self.wanted.min(self.replicas)
     }
+}
+
+/// Returns the lowest number of replicas among the topic's partitions.
+pub(super) fn replication(topic: &MetadataTopic) -> usize {
+    topic.partitions().iter().map(|partition| partition.replicas().len()).min().unwrap_or(0)
 }
 
 /// Returns the numbers of the partitions that have no leader.

@@ -9,12 +9,13 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
 use rdkafka::producer::BaseProducer;
 
+use crate::config::Settings;
 use crate::config::kafka::{self, PROTOCOL};
-use crate::config::{Settings, TopicsCreate};
 use crate::files::system_ca_bundle;
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::timeouts::{REQUEST_PROPERTY, SOCKET_PROPERTY, Timeouts};
 
+const AUTO_CREATE: &str = "allow.auto.create.topics";
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
 /// it.
 const BATCH_SIZE: usize = 256_000;
@@ -133,6 +134,8 @@ fn common(settings: &Settings, mut client: ClientConfig) -> ClientConfig {
         // Load balancers drop idle connections silently, Azure's after four minutes. The next request would wait for a
         // timeout.
         .set("connections.max.idle.ms", "180000")
+        // librdkafka regularly asks about every topic that it knows, and the broker would recreate a deleted one.
+        .set(AUTO_CREATE, "false")
         .set("enable.metrics.push", "false");
     let properties = &settings.kafka.properties;
     let has_own_authorities = ["ssl.ca.location", "ssl.ca.pem"].iter().any(|name| properties.contains_key(*name));
@@ -181,9 +184,7 @@ pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> Client
         .set("enable.idempotence", "true")
         // A timeout would fail a record that may have been stored, and let the next one overtake it. The sink detects
         // stalls.
-        .set("message.timeout.ms", "0")
-        // With automatic creation, a producer would recreate a deleted topic, with the broker's defaults.
-        .set("allow.auto.create.topics", "false");
+        .set("message.timeout.ms", "0");
     match kind {
         ProducerFailureMode::Gapless { batch_size, .. } => {
             client.set("enable.gapless.guarantee", "true").set("batch.size", batch_size.to_string())
@@ -220,12 +221,18 @@ pub(super) fn requests_in_flight(settings: &Settings, role: PoolRole) -> usize {
     configured.unwrap_or(if role == PoolRole::First { REQUESTS_MAX } else { ADDITIONAL_REQUESTS_MAX })
 }
 
-/// Returns the settings of the admin client. It never produces, so its metadata requests may create topics.
+/// Returns the settings of the admin client.
 pub(super) fn admin(settings: &Settings) -> ClientConfig {
     let mut client = common(settings, ClientConfig::new());
     // Nothing reads this client's log, so its lines would pile up.
     client.set("log.connection.close", "false");
-    client.set("allow.auto.create.topics", (settings.topics.create == TopicsCreate::Broker).to_string());
+    client
+}
+
+/// Returns the settings of a short-lived admin client whose metadata requests make the broker create missing topics.
+pub(super) fn topic_creator(settings: &Settings) -> ClientConfig {
+    let mut client = admin(settings);
+    client.set(AUTO_CREATE, "true");
     client
 }
 
@@ -244,7 +251,6 @@ pub(super) fn consumer(settings: &Settings) -> ClientConfig {
         .set("group.id", "walpost-tail")
         .set("enable.auto.commit", "false")
         .set("enable.auto.offset.store", "false")
-        .set("allow.auto.create.topics", "false")
         // walpost uses no transactions, and an open one of another producer must not hide later records.
         .set("isolation.level", "read_uncommitted")
         // The start of the partition may have moved past the requested offset.
@@ -298,6 +304,15 @@ mod tests {
         }
         let one = producer(&settings_with(&[("max.in.flight", "1")]), ProducerFailureMode::Isolating);
         assert_eq!(one.get(IN_FLIGHT), Some("1"));
+    }
+
+    #[test]
+    fn no_lasting_client_makes_the_broker_create_a_topic() {
+        let settings = settings_with(&[]);
+        let producer = producer(&settings, ProducerFailureMode::Isolating);
+        for client in [producer, admin(&settings), contact(&settings), consumer(&settings), tail(&settings)] {
+            assert_eq!(client.get(AUTO_CREATE), Some("false"));
+        }
     }
 
     #[test]

@@ -11,6 +11,11 @@ use crate::kafka::cluster::OTHER_CLUSTER_REMEDY;
 pub const TOO_LARGE: &str = "too_large";
 /// The error of a client that has reached another cluster than the sink's.
 pub const OTHER_CLUSTER: Code = Code::Conflict;
+/// walpost's own refusal of a topic with a single replica. No request that it sends is answered with this code.
+pub const SINGLE_REPLICA: Code = Code::InvalidReplicaAssignment;
+/// The alternative to more replicas.
+pub const ALLOW_SINGLE_REPLICA: &str = "set topics.allow_single_replica = true (WALPOST_TOPICS_ALLOW_SINGLE_REPLICA) if \
+                                        the cluster keeps records in object storage or you accept their loss";
 /// Event Hubs reports heavy throttling, which ends by itself, with an error that is permanent elsewhere.
 pub(super) const EVENT_HUBS_THROTTLES: &str = "Event Hubs throttles the namespace: PolicyViolation";
 /// The broker's message for the valid records of a rejected batch contains this text.
@@ -65,9 +70,8 @@ pub fn classify(code: Code, alone: bool, detail: Option<&str>) -> FailureCause {
             _ => proven("invalid_record"),
         },
         Code::InvalidDifferentRecord | Code::PurgeQueue | Code::PurgeInflight => FailureCause::NotAtFault,
-        _ if code == Code::InvalidTopic || is_missing(code) || is_denied(code) || is_unsupported(code) => {
-            FailureCause::Route
-        }
+        Code::InvalidTopic | SINGLE_REPLICA => FailureCause::Route,
+        _ if is_missing(code) || is_denied(code) || is_unsupported(code) => FailureCause::Route,
         // This includes codes that librdkafka adds later, because a retry is always safe.
         _ => FailureCause::Transient,
     }
@@ -169,6 +173,11 @@ impl TopicProblem {
             ),
             (_, Code::InvalidPartitions | Code::InvalidConfig) => format!(
                 "correct topics.create or topics.config and restart walpost, or create the topic {topic:?} yourself"
+            ),
+            (_, SINGLE_REPLICA) => format!(
+                "give every partition of the topic {topic:?} more replicas (kafka-reassign-partitions.sh), or create \
+                 the topic anew if it has no records ({create} --replication-factor 3); or {ALLOW_SINGLE_REPLICA}, \
+                 and restart walpost"
             ),
             (_, OTHER_CLUSTER) => OTHER_CLUSTER_REMEDY.to_owned(),
             (_, Code::PolicyViolation) => format!("change the broker's policy for {topic:?}, or the record"),

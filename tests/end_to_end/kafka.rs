@@ -12,4 +12,5 @@ mod producer_pool;
 mod refusals;
 mod repeated_faults;
 mod shard_read_back;
+mod single_replica;
 mod stuck_partition;

@@ -283,6 +283,25 @@ impl Kafka {
         ]));
     }
 
+    /// Runs `kafka-reassign-partitions.sh`, which puts the replicas of a topic's only partition on these brokers.
+    #[track_caller]
+    pub fn reassign(&self, topic: &str, brokers: &[i32]) {
+        let plan = serde_json::json!({ "partitions": [{ "topic": topic, "partition": 0, "replicas": brokers }] });
+        let file = new_dir("reassignment").join("replicas.json");
+        std::fs::write(&file, plan.to_string()).expect("a writable folder");
+        let mut command = java("128m");
+        command.arg("org.apache.kafka.tools.reassign.ReassignPartitionsCommand");
+        command.args(["--bootstrap-server", &self.bootstrap(), "--execute", "--reassignment-json-file"]);
+        super::postgres::checked(command.arg(file));
+    }
+
+    /// Returns the number of replicas of each partition.
+    pub fn replica_counts(&self, topic: &str) -> Vec<usize> {
+        let metadata = self.admin().inner().fetch_metadata(Some(topic), seconds(20)).expect("an answer from Kafka");
+        let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
+        partitions.map(|partition| partition.replicas().len()).collect()
+    }
+
     /// Lists the topics, except for internal ones, whose names begin with two underscores.
     pub fn topics(&self) -> Vec<String> {
         let metadata = wait_some(seconds(120), "the list of topics", || {

@@ -67,6 +67,7 @@ impl ScratchOutbox {
         settings.main.connect = Settings::default().main.connect;
         settings.http.listen = None;
         settings.on_poison = OnPoison::Stop;
+        settings.topics.allow_single_replica = true;
         if !matches!(settings.topics.create, TopicsCreate::Create { .. }) {
             let replication = i16::try_from(brokers.clamp(1, REPLICATION)).unwrap_or(1);
             settings.topics.create = TopicsCreate::Create { partitions: partitions.max(1), replication };

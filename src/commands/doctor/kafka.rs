@@ -17,36 +17,35 @@ use crate::units::counted;
 mod access;
 mod election;
 mod missing;
+mod replicas;
 
 use access::TopicPattern;
+pub(super) use replicas::UsedTopics;
 
 /// At most this many topics are checked.
 const TOPICS_MAX: usize = 20;
 /// One producer writes to all topics, so a few of them show how it assigns keys to partitions.
 const READ_MAX: usize = 3;
 
-/// Runs the Kafka checks on a separate thread, because each request blocks. `in_use` has the topics of recent rows.
-pub(crate) async fn look(settings: &Settings, in_use: BTreeSet<Arc<str>>) -> ServerCheckResults {
+/// Runs the Kafka checks on a separate thread, because each request blocks.
+pub(super) async fn look(settings: &Settings, used: UsedTopics) -> ServerCheckResults {
     let settings = settings.clone();
-    let looked = tokio::task::spawn_blocking(move || check_cluster(&settings, &in_use)).await;
+    let looked = tokio::task::spawn_blocking(move || check_cluster(&settings, &used)).await;
     looked.unwrap_or_else(|error| {
         vec![CheckResult::skip("kafka.reach", format!("the Kafka checks were aborted: {error}"))].into()
     })
 }
 
-fn check_cluster(settings: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerCheckResults {
+fn check_cluster(settings: &Settings, used: &UsedTopics) -> ServerCheckResults {
     let brokers = settings.kafka.brokers.as_deref().unwrap_or_default();
-    // A check must not create a topic.
-    let mut asked = settings.clone();
-    asked.topics.create = TopicsCreate::Never;
-    let admin = match AdminClient::alone(&asked) {
+    let admin = match AdminClient::alone(settings) {
         Ok(admin) => admin,
         Err(refused) => {
             let why = "no record can be published";
             return vec![CheckResult::fail("kafka.settings", refused.to_string(), why, "fix kafka.properties")].into();
         }
     };
-    let cluster = match AdminClient::overview(&asked) {
+    let cluster = match AdminClient::overview(settings) {
         Ok(cluster) => cluster,
         Err(error) => {
             admin.close_in_background();
@@ -84,7 +83,9 @@ fn check_cluster(settings: &Settings, in_use: &BTreeSet<Arc<str>>) -> ServerChec
         checks.push(direct_producer(settings));
     }
     if cluster.unreachable.len() < cluster.identity.brokers {
-        checks.extend(topics(settings, &cluster.topics, in_use, &admin));
+        let single = replicas::of_outbox(settings, used, &cluster.unreplicated);
+        checks.extend(replicas::checks(settings, &single, |topic| admin.requires_replicas(topic)));
+        checks.extend(topics(settings, &cluster.topics, &used.of_recent_rows, &admin));
     } else {
         // Each request would time out, and librdkafka would reconnect without a pause until then.
         checks.push(CheckResult::skip("kafka.topics", "no advertised address is reachable"));
@@ -206,7 +207,7 @@ fn topics(
     for (index, topic) in ours.iter().take(TOPICS_MAX).enumerate() {
         match brokers.describe(topic) {
             Ok(info) => {
-                checks.push(topic_check(topic, &info, &AdminCommands::new(settings)));
+                checks.push(topic_check(topic, &info, settings));
                 checks.extend(election::of_topic(settings, topic, &info));
                 if index < READ_MAX {
                     checks.extend(super::placement::check(settings, topic, &brokers.sample(settings, topic)));
@@ -238,7 +239,8 @@ fn topics(
     checks
 }
 
-fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> CheckResult {
+fn topic_check(topic: &str, info: &TopicInfo, settings: &Settings) -> CheckResult {
+    let commands = AdminCommands::new(settings);
     let known = |number: Option<usize>| number.map_or_else(|| "unknown".to_owned(), |number| number.to_string());
     let saw = format!(
         "{topic}: {}, replication {}, min.insync.replicas {}, max.message.bytes {}",
@@ -257,7 +259,10 @@ fn topic_check(topic: &str, info: &TopicInfo, commands: &AdminCommands) -> Check
                 commands.set(topic, &format!("min.insync.replicas={}", info.replication.saturating_sub(1).max(1)))
             ),
         ),
-        _ if info.replication < 2 => (
+        _ if info.replication == 1 && settings.topics.allow_single_replica => {
+            return CheckResult::ok("kafka.topic", saw);
+        }
+        _ if info.replication == 1 => (
             "with a single replica, a disk failure loses acknowledged records",
             format!(
                 "give {topic} a replication factor of 3 and min.insync.replicas=2 (kafka-reassign-partitions.sh, \
@@ -335,12 +340,12 @@ mod tests {
     #[test]
     fn a_topic_that_can_lose_acknowledged_records_causes_a_warning_with_a_remedy() {
         for weak in [info(1, Some(1)), info(1, Some(2)), info(3, Some(1)), info(2, Some(2))] {
-            let check = topic_check("orders", &weak, &AdminCommands::default());
+            let check = topic_check("orders", &weak, &Settings::default());
             assert_eq!(check.outcome, CheckSeverity::Warn, "{weak:?}");
             assert!(check.remedy.contains("orders"), "{check:?}");
         }
-        assert_eq!(topic_check("orders", &info(3, Some(2)), &AdminCommands::default()).outcome, CheckSeverity::Ok);
-        let unlisted = topic_check("orders", &info(0, Some(1)), &AdminCommands::default());
+        assert_eq!(topic_check("orders", &info(3, Some(2)), &Settings::default()).outcome, CheckSeverity::Ok);
+        let unlisted = topic_check("orders", &info(0, Some(1)), &Settings::default());
         assert!(unlisted.outcome == CheckSeverity::Ok && unlisted.saw.contains("replication unknown"), "{unlisted:?}");
     }
 

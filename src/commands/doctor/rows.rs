@@ -12,14 +12,15 @@ use super::switch::progress::PollerProgress;
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::catalog::{TableFacts, columns};
-use crate::config::{OnPoison, Settings, Table};
+use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{EscapedText, Field, Mapping, OutboxMessage, PoisonError, is_ahead, is_delayed};
 use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::names::quote_ident;
-use crate::operations::{connect, outbox};
+use crate::operations::{connect, outbox, shards};
 use crate::pgoutput::Row;
 use crate::postgres::{Connector, SqlSession};
+use crate::store::notes::{self, Note};
 use crate::store::{checkpoint, definition, shard_layout};
 use crate::table::newest_rows;
 use crate::table::polling_relay::{IneligibleRows, RetryColumns};
@@ -129,6 +130,17 @@ async fn read_table(
 /// Returns the topics to which the rows go.
 pub(super) fn topics(samples: &[TableSample]) -> BTreeSet<Arc<str>> {
     samples.iter().flat_map(|sample| &sample.rows).filter_map(|row| Some(row.record()?.topic.clone())).collect()
+}
+
+/// Returns the topics that only rows have named, as far as the relays have noted them.
+pub(super) async fn noted_topics(settings: &Settings) -> BTreeSet<String> {
+    let mut topics = BTreeSet::new();
+    let Ok((_, session)) = connect::postgres(settings, "walpost doctor").await else { return topics };
+    for shard in shards::of(&session, &Outbox::declared(settings)).await.unwrap_or_default() {
+        let noted = notes::read::<Vec<String>>(&session, &shard.postgres.slot, Note::Topics).await;
+        topics.extend(noted.ok().flatten().unwrap_or_default());
+    }
+    topics
 }
 
 impl TableSample {

@@ -1,4 +1,4 @@
-//! Sends blocking requests to the cluster, to read its identity and to describe, create and delete topics. The metadata
+//! Sends blocking requests to the cluster, to read its identity and to describe and delete topics. The metadata
 //! worker and the commands use it.
 
 use std::cell::Cell;
@@ -8,26 +8,26 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminOptions, ConfigResource, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
 
 use crate::config::{Settings, TopicsCreate};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::admin::creation;
 use crate::kafka::admin::rights::{self, TopicAccess};
 use crate::kafka::cluster::{self, KnownCluster};
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::metadata::{
     ClusterIdentity, LeaderReport, ProbeRequest, TopicHealthReport, TopicInfo, UNCLEAN_ELECTION, UnderMinIsr,
-    topics_by_name, without_leader,
+    replication, topics_by_name, without_leader,
 };
 use crate::kafka::refusal::{CreationObstacle, OTHER_CLUSTER, TopicProblem, code_of, is_missing};
 use crate::kafka::{InvalidKafkaSettings, contact, properties, worker};
 
 /// The timeout of a request to the cluster. It is longer than a broker failover.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The relay's timeout for reading the settings of topics. It is short, because rows wait for it, and not every
 /// compatible broker reports the settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,23 +46,33 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct ClusterOverview {
     pub identity: ClusterIdentity,
     pub topics: Vec<Arc<str>>,
+    /// Those of the topics that have a partition with a single replica.
+    pub unreplicated: Vec<Arc<str>>,
     /// Advertised addresses that accept no connection, each with the reason.
     pub unreachable: Vec<String>,
 }
 
 /// A librdkafka admin client whose methods block.
 pub(crate) struct AdminClient {
-    client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
-    settings: Settings,
+    pub(super) client: AuthenticatedClient<rdkafka::admin::AdminClient<LastErrorContext>>,
+    pub(super) settings: Settings,
     /// Once this is known, a request to another cluster fails.
-    cluster: Arc<KnownCluster>,
+    pub(super) cluster: Arc<KnownCluster>,
     runtime: tokio::runtime::Runtime,
     settings_timeout: Cell<Duration>,
 }
 
 impl AdminClient {
     pub(super) fn open(settings: &Settings, cluster: Arc<KnownCluster>) -> KafkaResult<AdminClient> {
-        let client = Credentials::of(settings)?.open(properties::admin(settings), LastErrorContext::create)?;
+        AdminClient::open_with(settings, properties::admin(settings), cluster)
+    }
+
+    pub(super) fn open_with(
+        settings: &Settings,
+        config: ClientConfig,
+        cluster: Arc<KnownCluster>,
+    ) -> KafkaResult<AdminClient> {
+        let client = Credentials::of(settings)?.open(config, LastErrorContext::create)?;
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = runtime.map_err(|error| KafkaError::ClientCreation(format!("no runtime: {error}")))?;
         Ok(AdminClient {
@@ -98,7 +108,7 @@ impl AdminClient {
         }
     }
 
-    fn metadata(&self, topic: Option<&str>) -> Result<Metadata, TopicProblem> {
+    pub(super) fn metadata(&self, topic: Option<&str>) -> Result<Metadata, TopicProblem> {
         let client = self.client.inner();
         let until = Instant::now() + REQUEST_TIMEOUT;
         let check = |timeout| {
@@ -107,7 +117,9 @@ impl AdminClient {
         // The request may create the topic, so the cluster is checked before it, too.
         check(REQUEST_TIMEOUT / 2)?;
         let metadata = client.fetch_metadata(topic, until.saturating_duration_since(Instant::now()))?;
-        check(Duration::ZERO).map(|()| metadata)
+        check(Duration::ZERO)?;
+        self.cluster.size.learn(&metadata);
+        Ok(metadata)
     }
 
     /// Returns the cluster's identity. After the first response, this client accepts no other cluster.
@@ -122,30 +134,30 @@ impl AdminClient {
     /// its cause is known.
     pub(crate) fn overview(settings: &Settings) -> Result<ClusterOverview, Diagnosis> {
         let (identity, metadata) = contact::cluster(settings)?;
+        let unreplicated = metadata.topics().iter().filter(|topic| replication(topic) == 1);
         Ok(ClusterOverview {
             identity,
             topics: metadata.topics().iter().map(|topic| topic.name().into()).collect(),
+            unreplicated: unreplicated.map(|topic| topic.name().into()).collect(),
             unreachable: metadata.brokers().iter().take(BROKERS_MAX).filter_map(why_unreachable).collect(),
         })
     }
 
-    /// Describes a topic all of whose partitions have a leader. With `topics.create = "broker"`, this makes the broker
-    /// create a missing topic.
+    /// Describes a topic all of whose partitions have a leader.
     pub(crate) fn describe(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
         let metadata = self.metadata(Some(name))?;
         match metadata.topics().iter().flat_map(without_leader).next() {
             Some(number) => {
                 Err(TopicProblem::new(Code::LeaderNotAvailable, format!("partition {number} has no leader")))
             }
-            None => self.info(name, &metadata),
+            None => Ok(self.with_settings(name, TopicInfo::named(name, &metadata)?)),
         }
     }
 
-    fn info(&self, name: &str, metadata: &Metadata) -> Result<TopicInfo, TopicProblem> {
-        let info = TopicInfo::of(topics_by_name(metadata).get(name).ok_or(Code::UnknownTopic)?)?;
+    fn with_settings(&self, name: &str, info: TopicInfo) -> TopicInfo {
         let mut topics = BTreeMap::from([(name.into(), info)]);
         self.add_settings(&mut topics);
-        Ok(topics[name])
+        topics[name]
     }
 
     pub(crate) fn access(&self, topic: &str) -> TopicAccess {
@@ -194,36 +206,24 @@ impl AdminClient {
         described.unwrap_or_default().into_iter().flatten().collect()
     }
 
+    /// Returns the settings of one broker, which include the defaults for new topics. The ACLs may hide them.
+    pub(super) fn broker_settings(&self) -> Option<ConfigResource> {
+        let broker = self.metadata(None).ok()?.brokers().first()?.id();
+        self.describe_settings(&[ResourceSpecifier::Broker(broker)]).pop()
+    }
+
     /// Returns whether [`UNCLEAN_ELECTION`] is known to be on for topics that do not set it.
     pub(crate) fn defaults_to_unclean_election(&self) -> bool {
-        let broker = self.metadata(None).ok().and_then(|metadata| Some(metadata.brokers().first()?.id()));
-        let described = self.describe_settings(broker.map(ResourceSpecifier::Broker).as_slice());
-        described.iter().any(|settings| setting(settings, UNCLEAN_ELECTION) == Some(true))
+        self.broker_settings().is_some_and(|settings| setting(&settings, UNCLEAN_ELECTION) == Some(true))
     }
 
-    /// Creates several topics in one request, if `topics.create` says so. [`AdminClient::ensure_topic`] then reports the
-    /// errors.
-    pub(super) fn start_creation(&self, names: &[Arc<str>]) {
-        if let shape @ TopicsCreate::Create { .. } = self.settings.topics.create {
-            _ = self.create(names, shape, false);
-        }
-    }
-
-    /// Describes a topic, and requests its creation if it is missing and `topics.create` says so. A new topic is still
-    /// reported as missing.
-    pub(super) fn ensure_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
-        let create = self.settings.topics.create;
-        let info = self.describe_topic(name);
-        let must_create = matches!(create, TopicsCreate::Create { .. }) && self.may_appear(&info);
-        if must_create && let Err(TopicProblem { code, text, .. }) = self.create(&[name.into()], create, false) {
-            let text = format!("it is missing and could not be created as topics.create specifies: {text}");
-            return Err(TopicProblem::new(code, text));
-        }
-        info
+    /// Describes a topic without its settings.
+    pub(super) fn look_up(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
+        TopicInfo::named(name, &self.metadata(Some(name))?)
     }
 
     pub(super) fn describe_topic(&self, name: &str) -> Result<TopicInfo, TopicProblem> {
-        self.info(name, &self.metadata(Some(name))?)
+        Ok(self.with_settings(name, self.look_up(name)?))
     }
 
     /// Returns whether the topic that gave this result may be about to be created, or to get its leaders.
@@ -247,36 +247,6 @@ impl AdminClient {
             problem.obstacle = Some(CreationObstacle::NameCollision(other.to_owned()));
         }
         problem
-    }
-
-    /// Checks whether the brokers would create such a topic.
-    pub(crate) fn validate_creation(&self, name: &str, shape: TopicsCreate) -> Result<(), TopicProblem> {
-        self.create(&[name.into()], shape, true)
-    }
-
-    fn create(&self, names: &[Arc<str>], shape: TopicsCreate, validate_only: bool) -> Result<(), TopicProblem> {
-        let (partitions, replication) = match shape {
-            TopicsCreate::Create { partitions, replication } => (partitions.into(), replication.into()),
-            TopicsCreate::Broker | TopicsCreate::Never => (1, 1),
-        };
-        let create = |settings: &BTreeMap<String, String>| {
-            let shape = (partitions, replication);
-            let results =
-                creation::create_topics(self.client.inner(), names, shape, settings, validate_only, REQUEST_TIMEOUT)?;
-            for (topic, _) in results.iter().filter(|(_, result)| result.is_ok() && !validate_only) {
-                tracing::info!(topic, partitions, replication, "created the topic {topic:?}");
-            }
-            let mut problems = results.into_iter().filter_map(|(_, result)| result.err());
-            problems.find(|problem| problem.code != Code::TopicAlreadyExists).map_or(Ok(()), Err)
-        };
-        let configured = &self.settings.topics.config;
-        let mut safe = configured.clone();
-        safe.entry(UNCLEAN_ELECTION.to_owned()).or_insert_with(|| "false".to_owned());
-        match create(&safe) {
-            // Some hosted services do not let clients choose this setting, and their error codes differ.
-            Err(problem) if safe != *configured && is_refused_setting(problem.code) => create(configured),
-            result => result,
-        }
     }
 
     /// Succeeds if the topic does not exist.
@@ -327,11 +297,7 @@ impl AdminClient {
     }
 }
 
-fn is_refused_setting(code: Code) -> bool {
-    matches!(code, Code::InvalidConfig | Code::PolicyViolation | Code::InvalidRequest)
-}
-
-fn setting<T: FromStr>(settings: &ConfigResource, name: &str) -> Option<T> {
+pub(super) fn setting<T: FromStr>(settings: &ConfigResource, name: &str) -> Option<T> {
     settings.get(name)?.value.as_ref()?.to_lowercase().parse().ok()
 }
 

@@ -1,4 +1,4 @@
-//! The worker that serves `MetadataRequest`s, and watches known topics for new partitions.
+//! The worker that serves `MetadataRequest`s, and watches the partitions and replicas of known topics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::kafka::admin::client::AdminClient;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataWorkerReply as Response, TopicInfo};
-use crate::kafka::refusal::{TopicProblem, is_denied, is_unreachable};
+use crate::kafka::refusal::{SINGLE_REPLICA, TopicProblem, is_denied, is_missing, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
@@ -65,7 +65,7 @@ impl MetadataWorker {
             self.is_reconnected = false;
             if batch.is_empty() && Instant::now() >= refresh_at {
                 refresh_at = Instant::now() + REFRESH_EVERY;
-                self.refresh_partition_counts();
+                self.refresh_known_topics();
             }
             let mut topics = std::mem::take(&mut self.postponed);
             topics.extend(self.answer_all_but_topics(batch));
@@ -105,43 +105,44 @@ impl MetadataWorker {
     }
 
     fn load_topics(&mut self, mut names: Vec<Arc<str>>) {
-        let mut reachable = names.len() > 1 && self.answer_available(&mut names);
+        let reachable = names.len() > 1 && self.answer_available(&mut names);
         // Asking why each one is missing would delay the metadata of healthy topics for minutes.
         if reachable && names.len() > EXPLAINED_MAX && !self.creates_topics {
             let missing = || Err(TopicProblem::from(Code::UnknownTopicOrPartition));
             names.drain(EXPLAINED_MAX..).for_each(|name| self.respond_topic(name, missing()));
         }
         for group in names.chunks(CREATED_AT_ONCE) {
-            if reachable && group.len() > 1 {
-                self.admin.start_creation(group);
-            }
-            reachable = self.open_group(group);
+            self.open_group(group);
         }
     }
 
-    /// Responds for each topic of a group, after one shared wait for those that may be being created. Returns whether the
-    /// cluster is reachable.
-    fn open_group(&mut self, group: &[Arc<str>]) -> bool {
-        let mut reachable = true;
-        let mut awaited = Vec::new();
+    /// Responds for each topic of a group, after one shared wait for those that may be being created.
+    fn open_group(&mut self, group: &[Arc<str>]) {
+        let (mut awaited, mut missing) = (Vec::new(), Vec::new());
         for name in group {
-            let info = self.ask(|admin| admin.ensure_topic(name), is_refused);
-            if self.admin.may_appear(&info) {
-                awaited.push(name);
-            } else {
-                reachable = self.conclude(name, info);
+            let info = self.ask(|admin| admin.describe_topic(name), is_refused);
+            if !self.admin.may_appear(&info) {
+                self.conclude(name, info);
+                continue;
+            }
+            awaited.push(name);
+            if info.is_err_and(|problem| is_missing(problem.code)) {
+                missing.push(name.clone());
             }
         }
-        // The time is counted from the first responses, because the broker had no reason to create the topics before.
+        for (name, problem) in self.admin.create_missing(&missing) {
+            awaited.retain(|other| **other != name);
+            self.conclude(&name, Err(problem));
+        }
+        // The time is counted from here, because the broker had no reason to create the topics before.
         let mut until = Instant::now() + CREATION_TIMEOUT;
         for name in awaited {
             let info = self.await_topic(name, until);
             if info.is_ok() {
                 until = Instant::now() + CREATION_TIMEOUT;
             }
-            reachable = self.conclude(name, info);
+            self.conclude(name, info);
         }
-        reachable
     }
 
     /// Describes a topic until it appears. A mistyped topic never does, so the worker answers other requests meanwhile.
@@ -160,18 +161,17 @@ impl MetadataWorker {
         }
     }
 
-    /// Responds with the final result for a topic. Returns whether the cluster is reachable.
-    fn conclude(&mut self, name: &Arc<str>, info: Result<TopicInfo, TopicProblem>) -> bool {
+    /// Responds with the final result for a topic.
+    fn conclude(&mut self, name: &Arc<str>, info: Result<TopicInfo, TopicProblem>) {
         let info = info.map_err(|problem| self.admin.explain(name, problem));
         let reachable = !info.as_ref().is_err_and(|problem| is_unreachable(problem.code));
         self.respond_topic(name.clone(), info);
         if !reachable {
             self.admin.reconnect();
         }
-        reachable
     }
 
-    fn refresh_partition_counts(&mut self) {
+    fn refresh_known_topics(&mut self) {
         if self.known.is_empty() {
             return;
         }
@@ -180,11 +180,18 @@ impl MetadataWorker {
             self.admin.reconnect();
         }
         // An unavailable topic keeps its metadata: the producer will report what is wrong with it.
-        for (name, TopicInfo { partitions, .. }) in found.unwrap_or_default() {
-            if let Some(&known) = self.known.get(&name).filter(|known| known.partitions != partitions) {
-                self.respond_topic(name, Ok(TopicInfo { partitions, ..known }));
+        for (name, TopicInfo { partitions, replication, .. }) in found.unwrap_or_default() {
+            let Some(&known) = self.known.get(&name) else { continue };
+            let current = TopicInfo { partitions, replication, ..known };
+            // An unchanged topic is refused if its single broker has become one of several.
+            if current != known || self.lacks_replicas(&name, &current) {
+                self.respond_topic(name, Ok(current));
             }
         }
+    }
+
+    fn lacks_replicas(&self, name: &str, info: &TopicInfo) -> bool {
+        !info.is_replicated() && self.admin.requires_replicas(name)
     }
 
     /// The list of all topics omits those that are denied, so it is doubted if more than `missing_max` are missing.
@@ -208,7 +215,12 @@ impl MetadataWorker {
         request(&self.admin)
     }
 
-    fn respond_topic(&mut self, name: Arc<str>, info: Result<TopicInfo, TopicProblem>) {
+    fn respond_topic(&mut self, name: Arc<str>, mut info: Result<TopicInfo, TopicProblem>) {
+        if info.as_ref().is_ok_and(|info| self.lacks_replicas(&name, info)) {
+            let text =
+                "it has a single replica in a cluster of several brokers, so one disk failure would lose its records";
+            info = Err(TopicProblem::new(SINGLE_REPLICA, text));
+        }
         match info {
             Ok(info) => self.known.insert(name.clone(), info),
             Err(_) => self.known.remove(&name),

@@ -294,9 +294,7 @@ impl Topic {
         }
         if !std::mem::replace(&mut self.logged, true) {
             tracing::info!(topic, partitions, "the topic {topic:?} exists, with {count}");
-            if info.replication == 1 {
-                tracing::warn!(topic, "the topic {topic:?} has a single replica: a disk failure loses its records");
-            } else if info.unclean_election {
+            if info.unclean_election && info.is_replicated() {
                 tracing::warn!(
                     topic,
                     "the topic {topic:?} has {UNCLEAN_ELECTION}=true: it loses acknowledged records if its in-sync \
@@ -323,6 +321,8 @@ impl Topic {
         // The first rejection after an outage resets the back-off: the cluster may still be creating the topic.
         let attempts = if refused && refused_since.is_none() { 0 } else { attempts };
         let refused_since = refused.then(|| refused_since.unwrap_or(now));
+        // Metadata from before the failure must not make the topic usable again.
+        self.deferred = None;
         self.state = TopicState::RetryAt(now + super::backoff(RETRY_BACKOFF, attempts));
         self.failure = Some(TopicFailure { problem, since, refused_since, attempts });
     }

@@ -19,7 +19,8 @@ impl LoadedRelay {
             for topic in workload.topics() {
                 kafka.create_topic_with_replicas(&topic, replicas);
             }
-            let relay = fixture.walpost("run").producer(producer).spawn();
+            let relay =
+                fixture.walpost("run").env("WALPOST_TOPICS_ALLOW_SINGLE_REPLICA", "true").producer(producer).spawn();
             let load = workload.start();
             relay.wait_published(50, seconds(60));
             LoadedRelay { relay, load, workload, _fixture: fixture }

@@ -133,7 +133,8 @@ fn a_partition_without_a_leader_is_named_and_delays_only_its_own_rows_also_after
             (reason.contains("has no leader") && reason.contains("for partition 1 of the topic")).then_some(())
         });
     };
-    let relay = fixture.walpost("run").spawn();
+    let command = fixture.walpost("run").env("WALPOST_TOPICS_ALLOW_SINGLE_REPLICA", "true");
+    let relay = command.spawn();
     insert(1);
     relay.wait_published(2, seconds(40));
     kafka.broker(2).stop();
@@ -141,7 +142,7 @@ fn a_partition_without_a_leader_is_named_and_delays_only_its_own_rows_also_after
     wait_named(&relay);
     relay.kill9();
 
-    let relay = fixture.walpost("run").spawn();
+    let relay = command.spawn();
     insert(3);
     relay.wait_published(1, seconds(40));
     wait_named(&relay);

@@ -39,7 +39,7 @@ const REQUIRED_ACLS: [RequiredAcl; 3] = [
         has: |rights| rights.describe_configs,
         outcome: CheckSeverity::Warn,
         why: "walpost cannot read the topics' limits, so it detects an oversized batch only when the broker rejects \
-            it, and cannot warn about too few replicas",
+            it, and cannot check min.insync.replicas",
     },
 ];
 
