@@ -80,6 +80,27 @@ impl Provider {
         }
     }
 
+    /// Like [`Provider::setting`], for a quantity. Parameter groups and database flags take only a number, which is in
+    /// the setting's own unit.
+    pub fn quantity(self, name: &str, with_unit: &str, number: u64) -> String {
+        match self {
+            Provider::Rds | Provider::Aurora | Provider::CloudSql | Provider::AlloyDb | Provider::Azure => {
+                self.setting(name, &number.to_string())
+            }
+            _ => self.setting(name, with_unit),
+        }
+    }
+
+    /// Explains how to limit the WAL that a slot retains. Returns `None` if the provider does not let its users do so.
+    pub fn wal_limit(self, megabytes: u64) -> Option<String> {
+        if matches!(self, Provider::Azure | Provider::CloudSql | Provider::AlloyDb) {
+            return None;
+        }
+        let with_unit =
+            if megabytes.is_multiple_of(1024) { format!("{}GB", megabytes / 1024) } else { format!("{megabytes}MB") };
+        Some(self.quantity("max_slot_wal_keep_size", &with_unit, megabytes))
+    }
+
     /// Explains how to set `wal_level` to `logical`.
     pub fn logical_decoding(self) -> &'static str {
         match self {
@@ -228,7 +249,7 @@ mod tests {
     fn remedies_avoid_commands_that_the_provider_refuses() {
         for provider in [Rds, Aurora, CloudSql, AlloyDb, Azure, Supabase, Neon, CloudNativePg] {
             let said = [
-                provider.setting("max_slot_wal_keep_size", "50GB"),
+                provider.wal_limit(51_200).unwrap_or_default(),
                 provider.logical_decoding().to_owned(),
                 provider.replication_right("relay"),
                 provider.standby_settings("standby_1").unwrap_or_default(),

@@ -151,13 +151,13 @@ fn receiver(host: &Host) -> Option<CheckResult> {
 }
 
 fn wal_cap(primary: &Primary<'_>, host: &Host) -> Option<CheckResult> {
-    let limit = format!("{}MB", primary.server.slot_wal_limit_bytes()? >> 20);
+    let setting = host.server.provider().wal_limit(primary.server.slot_wal_limit_bytes()? >> 20)?;
     host.server.slot_wal_limit_bytes().is_none().then(|| {
         CheckResult::warn(
             "standby.wal_cap",
             format!("{} has max_slot_wal_keep_size = -1, although the primary has a limit", host.name),
             "settings are not replicated, so a slot could fill this server's disk",
-            format!("on {}: {}", host.name, host.server.provider().setting("max_slot_wal_keep_size", &limit)),
+            format!("on {}: {setting}", host.name),
         )
     })
 }

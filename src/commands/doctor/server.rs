@@ -183,37 +183,39 @@ fn encoding(server: &ServerFacts) -> CheckResult {
 }
 
 fn wal_cap(input: &ServerInput<'_>) -> CheckResult {
-    const PROPOSED: (&str, i64) = ("50GB", 50 << 30);
+    const PROPOSED_BYTES: i64 = 50 << 30;
     let name = "server.wal_cap";
     let server = input.server;
     let behind: Vec<&str> = (server.slots.iter())
-        .filter(|slot| slot.retained_bytes.is_some_and(|bytes| bytes > PROPOSED.1))
+        .filter(|slot| slot.retained_bytes.is_some_and(|bytes| bytes > PROPOSED_BYTES))
         .map(|slot| slot.name.as_str())
         .collect();
     let lost_now = match behind.is_empty() {
         true => String::new(),
         false => format!(", which currently applies to {}", behind.join(", ")),
     };
-    match server.slot_wal_limit_bytes() {
-        Some(limit) => CheckResult::ok(
-            name,
-            format!(
-                "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows are then \
-                 recovered from the table (automatically, if slot.recovery passes)",
-                human_bytes(limit)
-            ),
-        ),
-        None => CheckResult::warn(
-            name,
-            "max_slot_wal_keep_size = -1: no limit",
+    if let Some(limit) = server.slot_wal_limit_bytes() {
+        let saw = format!(
+            "max_slot_wal_keep_size: a slot that falls {} behind is invalidated, and its rows are then recovered from \
+             the table (automatically, if slot.recovery passes)",
+            human_bytes(limit)
+        );
+        return CheckResult::ok(name, saw);
+    }
+    let (why, remedy) = match server.provider().wal_limit(PROPOSED_BYTES.unsigned_abs() >> 20) {
+        Some(setting) => (
             "while Kafka or the relay is down, WAL accumulates until the disk is full. At a limit, which applies to \
              every slot on the server, Postgres invalidates the slot instead, and the relay catches up from the table",
-            format!(
-                "{}, with a limit well below the free space, on every standby too{lost_now}",
-                server.provider().setting("max_slot_wal_keep_size", PROPOSED.0)
-            ),
+            format!("{setting}, with a limit well below the free space, on every standby too{lost_now}"),
         ),
-    }
+        None => (
+            "while Kafka or the relay is down, WAL accumulates until the disk is full, and this provider offers no limit",
+            "set an alert on the server's disk usage, and set the threshold of WalpostWalUnbounded to a third of the \
+             free space"
+                .to_owned(),
+        ),
+    };
+    CheckResult::warn(name, "max_slot_wal_keep_size = -1: no limit", why, remedy)
 }
 
 fn sender_timeout(server: &ServerFacts) -> CheckResult {
@@ -226,7 +228,7 @@ fn sender_timeout(server: &ServerFacts) -> CheckResult {
         1..SENDER_TIMEOUT_MS => "a pause of this length on either side closes the replication connection",
         _ => return CheckResult::ok(name, format!("wal_sender_timeout = {} s", ms / 1000)),
     };
-    let remedy = server.provider().setting("wal_sender_timeout", "60s");
+    let remedy = server.provider().quantity("wal_sender_timeout", "60s", 60_000);
     CheckResult::warn(name, format!("wal_sender_timeout = {ms} ms"), why, remedy)
 }
 
@@ -418,7 +420,11 @@ mod tests {
             set(s, "wal_level", "replica", None, false);
             s.signs.insert("rds_superuser".into());
         });
-        case("server.wal_cap", Warn, "server parameters", |s| {
+        case("server.wal_cap", Warn, "max_slot_wal_keep_size = 51200 in", |s| {
+            set(s, "max_slot_wal_keep_size", "-1", Some("MB"), false);
+            s.signs.insert("rds_superuser".into());
+        });
+        case("server.wal_cap", Warn, "alert on the server's disk", |s| {
             set(s, "max_slot_wal_keep_size", "-1", Some("MB"), false);
             s.signs.insert("azure_pg_admin".into());
         });

@@ -120,8 +120,8 @@ fn wal(server: &ServerFacts, slot: &SlotFacts) -> CheckResult {
     if slot.wal_status == Some(WalStatus::Unreserved) {
         let why = "the slot exceeds max_slot_wal_keep_size, so the next checkpoint may invalidate it";
         // The slot already retains more than the limit, so the proposal starts from the larger value.
-        let more = format!("{}MB", cap.unwrap_or_default().max(retained).saturating_mul(2).div_ceil(1 << 20));
-        let setting = server.provider().setting("max_slot_wal_keep_size", &more);
+        let more = cap.unwrap_or_default().max(retained).saturating_mul(2).div_ceil(1 << 20);
+        let setting = server.provider().wal_limit(more).unwrap_or_else(|| "ask the provider's support".to_owned());
         let then = if slot.describe_holder().is_some() {
             "run `walpost status` to see why the relay does not confirm its position"
         } else {

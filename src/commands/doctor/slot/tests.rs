@@ -179,7 +179,7 @@ fn the_proposed_limit_exceeds_the_retained_wal() {
         slot.wal_status = Some(WalStatus::Unreserved);
         (slot.restart_lsn, slot.current_lsn) = (Some(Lsn(0)), Some(Lsn(300 << 30)));
     });
-    only(far_above_the_cap, "slot.wal", Fail, "'614400MB'");
+    only(far_above_the_cap, "slot.wal", Fail, "'600GB'");
 }
 
 #[test]
