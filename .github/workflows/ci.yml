@@ -25,6 +25,11 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/rust
+      # The examples and the chart's tools need a newer Go than the runner has.
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: examples/consumers/go/go.mod
+          cache: false
       # The cache has the downloaded programs and the compiled dependencies.
       - uses: actions/cache@v5
         with:

@@ -9,10 +9,26 @@ permissions:
   contents: read
 
 jobs:
+  # A mistake in the tag or in the repository's variables is reported before the long jobs begin.
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: scripts/release check "$GITHUB_REF_NAME"
+      - run: |
+          : "${REGISTRY:?set the repository variable REGISTRY to the host of its container registry}"
+        env:
+          REGISTRY: ${{ vars.REGISTRY }}
+
   test:
+    needs: check
     uses: ./.github/workflows/ci.yml
 
   build:
+    needs: check
     strategy:
       matrix:
         include:
@@ -24,7 +40,6 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: scripts/release check "$GITHUB_REF_NAME"
       - uses: ./.github/actions/rust
       - run: command -v buildah || { sudo apt-get update && sudo apt-get install -y buildah; }
       - run: .ci/as-root scripts/release build dist --pull
@@ -51,7 +66,6 @@ jobs:
           merge-multiple: true
       - run: scripts/release finish dist
       - run: |
-          : "${REGISTRY:?set the repository variable REGISTRY to the host of its container registry}"
           buildah login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY" <<<"$TOKEN"
           helm registry login --username "$GITHUB_ACTOR" --password-stdin "$REGISTRY" <<<"$TOKEN"
           scripts/release push dist "$REGISTRY/$GITHUB_REPOSITORY"

@@ -1,4 +1,4 @@
-//! Checks that the GitHub Actions workflows do not depend on the runner's version of Rust.
+//! Checks that the GitHub Actions workflows do not depend on the runner's versions of Rust and Go.
 
 use yaml_rust2::{Yaml, YamlLoader};
 
@@ -32,4 +32,17 @@ fn jobs_that_build_use_a_fixed_version_of_rust() {
         }
     }
     assert!(checked >= 2, "the jobs that test and build were not found");
+}
+
+#[test]
+fn the_tests_get_the_version_of_go_that_the_examples_need() {
+    let workflow = parse(&RepositoryFile::read(".github/workflows/ci.yml"));
+    let steps = workflow["jobs"]["test"]["steps"].as_vec().expect("steps");
+    let mut before_tests =
+        steps.iter().take_while(|step| !step["run"].as_str().unwrap_or_default().contains(".ci/run"));
+    let module =
+        before_tests.find_map(|step| step["with"]["go-version-file"].as_str()).expect("a step that installs Go");
+    let module = RepositoryFile::read(module).text;
+    let version = module.lines().find_map(|line| line.strip_prefix("go ")?.rsplit_once('.')).expect("a version").0;
+    assert!(RepositoryFile::read("examples/consumers/check").text.contains(&format!("at_least {version} go ")));
 }
