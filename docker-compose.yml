@@ -12,7 +12,7 @@ services:
       - "127.0.0.1:5432:5432"
     volumes:
       # This file creates the outbox table with the statement that `walpost setup --print --create-table` prints.
-      - ./sql/001_outbox_table.sql:/docker-entrypoint-initdb.d/001_outbox_table.sql:ro
+      - ./sql/001_outbox_table.sql:/docker-entrypoint-initdb.d/001_outbox_table.sql:ro,z
       - postgres-data:/var/lib/postgresql/data
     healthcheck:
       # The check uses TCP, because the temporary server that initializes the database listens only on its Unix socket.

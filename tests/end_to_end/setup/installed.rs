@@ -78,6 +78,11 @@ fn the_image_publishes_the_first_row_and_is_rebuilt_without_its_dependencies() {
     let log = String::from_utf8_lossy(&rebuilt.stderr);
     let compiled: Vec<&str> = log.lines().filter_map(|line| line.trim().strip_prefix("Compiling ")).collect();
     assert!(rebuilt.status.success() && matches!(compiled[..], [only] if only.starts_with("walpost ")), "{log}");
+
+    let compose = fs::read_to_string(repository().join("docker-compose.yml")).expect("a file of the repository");
+    let build = &YamlLoader::load_from_str(&compose).expect("YAML")[0]["services"]["walpost"]["build"];
+    run(script("image").arg("build").env("CARGO_PROFILE", build["args"]["CARGO_PROFILE"].as_str().expect("a profile")));
+    assert_image_publishes_with_the_settings_of_compose();
 }
 
 /// Only the addresses differ from `docker-compose.yml`, because all servers are on loopback here.
