@@ -79,7 +79,7 @@ fn doctor_tells_a_synchronized_slot_from_a_missing_and_a_stale_one_slow() {
     expect(&report, "connection.hosts", "ok", "2 hosts");
     expect(&report, "slot.failover", "warn", &cluster.second.port.to_string());
     expect(&report, "standby.settings", "warn", "sync_replication_slots = off");
-    expect(&report, "standby.wal_cap", "warn", "1024MB");
+    expect(&report, "standby.wal_cap", "warn", "1GB");
     expect(&report, "server.synchronized_standby_slots", "warn", "synchronous_standby_names");
 
     let relay = cluster.fixture.walpost("run").spawn();
