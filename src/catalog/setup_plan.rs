@@ -13,6 +13,7 @@ use crate::sql::{block, fill, without_comments};
 pub(crate) mod day_routines;
 mod grants;
 pub(crate) mod ring;
+pub(crate) mod update_trigger;
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
 /// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
@@ -261,7 +262,12 @@ fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -
         // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
         let unguarded = Vec::from_iter(file.lines().filter(|line| !line.contains("$index$")));
         let file = unguarded.join("\n").replace("IF NOT EXISTS outbox_recent_rows ", "");
-        fill(&file, &[("outbox_messages", &table)])
+        let words = [
+            ("outbox_messages", &*table),
+            ("table_text", &quote_literal(&table)),
+            (update_trigger::FUNCTION, &update_trigger::function(name)),
+        ];
+        fill(&file.replace("'outbox_messages'", "table_text"), &words)
     };
     // Before Postgres 17, a partitioned table cannot have an identity column.
     let mut statements = match wanted.partitioning {
@@ -441,7 +447,7 @@ fn table_file(preset: Preset) -> &'static str {
 /// Describes the table that a preset would create. Only the names of its columns are accurate.
 pub fn preset_table(preset: Preset) -> TableFacts {
     let statement = without_comments(table_file(preset));
-    let definitions = statement.lines().filter_map(|line| line.strip_prefix("    "));
+    let definitions = statement.lines().take_while(|line| *line != ");").filter_map(|line| line.strip_prefix("    "));
     // A line with more indentation continues a definition.
     let names = definitions.filter_map(|line| line.split(' ').next()).filter(|name| !name.is_empty());
     let columns = names.map(|name| ColumnFacts { name: name.to_owned(), ..Default::default() }).collect();

@@ -25,3 +25,4 @@ mod shards;
 mod slot;
 mod teardown;
 mod transaction;
+mod update_trigger;

@@ -174,7 +174,7 @@ fn the_plan_for_an_empty_database_creates_all_objects_and_the_slot_last() {
         ]
     );
     assert!(plan.steps.iter().all(|step| !step.done && !step.sql.is_empty()));
-    assert!(sql_of(&plan, SetupObjectKind::Table).starts_with("CREATE TABLE IF NOT EXISTS \"App\".outbox_messages ("));
+    assert!(sql_of(&plan, SetupObjectKind::Table).contains("CREATE TABLE \"App\".outbox_messages ("));
     assert_eq!(
         sql_of(&plan, SetupObjectKind::Publication),
         "CREATE PUBLICATION walpost FOR TABLE \"App\".outbox_messages WITH (publish = 'insert', \
@@ -298,7 +298,7 @@ fn odd_names_are_quoted_everywhere() {
     };
     let plan = plan(&wanted, &present);
     let table = "\"My \"\"App\"\"\".\"Order Out; box\"";
-    assert!(sql_of(&plan, SetupObjectKind::Table).contains(&format!("CREATE TABLE IF NOT EXISTS {table} (")));
+    assert!(sql_of(&plan, SetupObjectKind::Table).contains(&format!("CREATE TABLE {table} (")));
     let publication = sql_of(&plan, SetupObjectKind::Publication);
     assert!(
         publication.starts_with(&format!("CREATE PUBLICATION \"Odd, Pub\" FOR TABLE {table} WITH ")),

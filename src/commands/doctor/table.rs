@@ -77,8 +77,8 @@ pub(crate) fn updates(table: &Table, facts: &TableFacts, (inserted, updated): (i
             "table.updates",
             format!("the statistics of {} show {updated} updates for {inserted} inserts", facts.sql()),
             "walpost publishes a row as it was inserted, even if the same transaction updates it",
-            "make the application insert each event in its final form; no action is needed if the updates do not \
-             change the event's columns",
+            "make the application insert each event in its final form, which `walpost setup --install \
+             reject-updates` enforces; no action is needed if the updates do not change the event's columns",
         )
     })
 }

@@ -1,12 +1,12 @@
 //! `walpost setup --install` creates optional SQL objects for the application.
 
 use super::{Setup, SetupArgs, step_failed_with};
-use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
-use crate::catalog::{self, ColumnFacts, TableFacts, columns};
-use crate::config::{Outbox, Preset, Settings};
+use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep, update_trigger};
+use crate::catalog::{self, TableFacts, columns};
+use crate::config::{Outbox, Preset, Table};
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
-use crate::names::{quote_ident, quote_literal};
+use crate::names::{TableName, TablePattern, quote_ident, quote_literal};
 use crate::operations::slot_admin::refuse;
 use crate::sql::fill;
 
@@ -19,6 +19,8 @@ pub enum OptionalObject {
     Emit,
     /// A constraint on the outbox table that rejects payloads larger than 900,000 bytes
     PayloadLimit,
+    /// A trigger on an existing outbox table that rejects a change of an event in the transaction that inserted it
+    RejectUpdates,
     /// A second table, named like the outbox plus _scheduled, whose rows are published when they are due
     Scheduled,
 }
@@ -31,13 +33,11 @@ impl SetupArgs {
 }
 
 impl OptionalObject {
-    pub(super) fn step(
-        self,
-        settings: &Settings,
-        table: &str,
-        preset: Preset,
-        payload: Option<&ColumnFacts>,
-    ) -> Fallible<SetupStep> {
+    /// Plans the object for the table `name`, which may exist only in a script.
+    pub(super) fn step(self, settings: &Table, facts: &TableFacts, name: &TableName) -> Fallible<SetupStep> {
+        let mapping = columns::mapping(settings, facts)?;
+        let preset = mapping.preset();
+        let table = &*name.to_string();
         let step = |title: &str, sql| Ok(SetupStep::todo(SetupObjectKind::Piece, title.to_owned(), sql));
         let outbox = ("outbox_messages", table);
         match (self, &settings.messages.prefix) {
@@ -60,8 +60,13 @@ impl OptionalObject {
                 step("function walpost.emit()", sql.replace("'message_prefix'", &quote_literal(prefix)))
             }
             (OptionalObject::Scheduled, _) => unreachable!("scheduled events have a plan of their own"),
+            (OptionalObject::RejectUpdates, _) => {
+                let lock = setup_plan::lock_briefly(table, "SHARE ROW EXCLUSIVE");
+                let sql = lock + &update_trigger::creation(settings, facts, name)?;
+                step("trigger walpost_reject_update", sql).map(SetupStep::in_transaction)
+            }
             (OptionalObject::PayloadLimit, _) => {
-                let Some(payload) = payload else {
+                let Some(payload) = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index)) else {
                     return refuse(
                         format!(
                             "the payload of {table} is not a plain column, so walpost cannot create a constraint for it"
@@ -89,19 +94,19 @@ impl Setup<'_> {
         if outbox.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
             return refuse(
                 "--install applies to one table, but postgres.table is a pattern",
-                "add the statements of sql/120_record.sql or sql/121_payload_limit.sql to your migration",
+                "add the statements of the scripts 120 to 122 in sql/ to your migration",
             );
         }
         // With --print, the table may exist only in the script.
         let table = &outbox.reference_table();
         let facts = self.find_table(table).await?;
-        let name = facts.as_ref().map_or_else(|| table.own.name.clone(), TableFacts::sql);
+        let named = TablePattern::parse(&table.own.name)?.literal();
+        let table_name = facts.as_ref().map_or(named, TableFacts::table_name);
+        let name = table_name.to_string();
         let facts = facts.unwrap_or_else(|| setup_plan::preset_table(table.own.preset.unwrap_or(Preset::Walpost)));
-        let mapping = columns::mapping(table, &facts)?;
-        let payload = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index));
         // If one object cannot be installed, none is.
         let steps: Fallible<Vec<SetupStep>> =
-            objects.iter().map(|object| object.step(table, &name, mapping.preset(), payload)).collect();
+            objects.iter().map(|object| object.step(table, &facts, &table_name)).collect();
         for (object, step) in objects.iter().zip(steps?) {
             if self.args.print {
                 writeln!(self.out, "\n-- {}\n{}", step.title, step.script())?;
@@ -114,7 +119,7 @@ impl Setup<'_> {
                              sql/124_emit_rights.sql."
                         )?;
                     }
-                    OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
+                    OptionalObject::PayloadLimit | OptionalObject::RejectUpdates | OptionalObject::Scheduled => {}
                 }
                 continue;
             }
@@ -139,7 +144,10 @@ impl Setup<'_> {
                      walpost.record() need USAGE; run GRANT USAGE ON SEQUENCE ... TO your_application as their owner"
                 )?
             }
-            OptionalObject::Record | OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
+            OptionalObject::Record
+            | OptionalObject::PayloadLimit
+            | OptionalObject::RejectUpdates
+            | OptionalObject::Scheduled => {}
             OptionalObject::Emit => {
                 let flush = if catalog::server_version(client).await? >= 170_000 { ", boolean" } else { "" };
                 match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {

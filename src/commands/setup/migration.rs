@@ -9,7 +9,6 @@ use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep}
 use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns};
 use crate::config::{Outbox, Preset, Settings, Table};
 use crate::failure::Fallible;
-use crate::message::outbox::Field;
 use crate::names::{TablePattern, quote_ident, quote_literal};
 use crate::operations::connect;
 use crate::sql;
@@ -79,9 +78,7 @@ impl SetupArgs {
             step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
         }
         for object in self.single_step_objects().iter().filter(|_| table.listed.entry == 0) {
-            let mapping = columns::mapping(table, facts)?;
-            let payload = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index));
-            let mut step = object.step(table, &name, mapping.preset(), payload)?;
+            let mut step = object.step(table, facts, &facts.table_name())?;
             if *object == OptionalObject::Record {
                 step.sql += &format!("\n{}", setup_plan::sequence_rights(&name));
             }

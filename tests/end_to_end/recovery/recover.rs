@@ -171,8 +171,12 @@ fn recovered_records_equal_streamed_ones_slow() {
         report.assert_at_least_once();
         assert_eq!((report.from_table, report.repeated.len()), (300, 300), "{table:?}: {report}");
         same_as_streamed(kafka, &workload.topics());
-        // Only Debezium's id does not come from a sequence, so its rows are ordered by the age of their transaction.
-        let order = if table == TablePreset::Debezium { "age(xmin) DESC, ctid" } else { "ORDER BY id" };
+        // Only Debezium's id does not come from a sequence, so its rows are ordered by the time of their insert.
+        let order = if table == TablePreset::Debezium {
+            "walpost_order NULLS FIRST, age(xmin) < -100000000 DESC, age(xmin) DESC, ctid"
+        } else {
+            "ORDER BY id"
+        };
         assert!(result["select"].as_str().is_some_and(|select| select.ends_with(order)), "{result}");
     }
 }
