@@ -54,7 +54,7 @@ mod values;
 pub use assignment::EffectiveSetting;
 pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TableDescription, TimeMode};
 pub use environment::Environment;
-pub use inferred::{InferredColumn, InferredMapping, StoredColumnFacts};
+pub use inferred::{InferredColumn, InferredMapping, NO_COLUMN, StoredColumnFacts};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub use outbox::{Outbox, Table};
@@ -260,6 +260,8 @@ pub struct Columns {
     pub partition: Vec<String>,
     /// The published mark, which is a column or a condition such as `status = 'SENT'`.
     pub published_at: Vec<String>,
+    /// The fields whose setting is empty or lists [`NO_COLUMN`]. They are not detected, and need not have a column.
+    pub optional: std::collections::BTreeSet<&'static str>,
     /// Whether the table may lack a key column, which `on_null_key = "allow"` permits.
     pub key_optional: bool,
     /// The columns that walpost detected earlier for the fields without a setting. They are loaded from the database.

@@ -94,6 +94,11 @@ CROSS JOIN LATERAL (
     SELECT * FROM types WHERE typbasetype = 0) base
 WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 
+-- name: column_names
+-- $1 the oids of the tables.
+SELECT attrelid, array_agg(attname::text ORDER BY attnum) FROM pg_attribute
+WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 AND NOT attisdropped GROUP BY attrelid
+
 -- name: set_refusal
 -- $1 outbox, $2 slot, $3 the point at which a topic check stopped its relay, as JSON, or JSON null.
 UPDATE walpost.definitions

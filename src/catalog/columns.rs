@@ -38,7 +38,7 @@ impl From<MappingError> for ColumnsError {
 
 /// Resolves which column holds each field of a message.
 pub(crate) fn mapping(table: &Table, facts: &TableFacts) -> Result<Mapping, ColumnsError> {
-    Ok(Mapping::resolve(&facts.relation(), &table.own.columns, table.own.preset)?)
+    Ok(Mapping::of_table(&facts.relation(), table)?)
 }
 
 /// Returns the columns that the mapping, the topic template and the headers use, in the table's order.

@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use super::Preset;
 use crate::names::TableName;
 
+/// In a list of columns, this entry allows a row to have none of the others.
+pub const NO_COLUMN: &str = "NULL";
+
 /// The columns that were chosen for one table. A setting for a field takes precedence over its entry here.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InferredMapping {
@@ -33,6 +36,10 @@ pub struct InferredColumn {
 pub struct StoredColumnFacts {
     /// The name in the catalog, which the rows of a partition and parked rows do not carry.
     pub table: Option<TableName>,
+    /// The names of the table's columns in their order. It is empty if the table does not exist.
+    pub in_catalog: Vec<String>,
+    /// Whether the records have a header with the creation time.
+    pub publishes_created_at: bool,
     /// The attribute number of the column that identifies a row, if the table has no primary key.
     pub identity_column: Option<i16>,
     /// The columns and expressions that have served as the message id.

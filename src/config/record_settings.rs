@@ -25,6 +25,11 @@ fn is_among(keys: &[&str], key: &str) -> bool {
     keys.iter().any(|own| key == *own || own.ends_with(['.', '_']) && key.starts_with(own))
 }
 
+/// An empty list or map has no effect, except that it turns off the detection of a column.
+fn equals_unset(key: &str, value: &Value) -> bool {
+    !key.starts_with("columns.") && [serde_json::json!([]), serde_json::json!({})].contains(value)
+}
+
 type ValuesByKey = BTreeMap<String, Value>;
 
 /// The values that were given for the stored settings. A setting that has its default is absent.
@@ -161,8 +166,7 @@ impl RecordSettings {
             apply(&self.values, &mut settings).ok()?;
             Some(serde_json::json!(defaults::default_value(settings::find(key)?, &settings)?))
         };
-        let is_empty = |value: &Value| [serde_json::json!([]), serde_json::json!({})].contains(value);
-        given.cloned().or_else(default).filter(|value| !is_empty(value))
+        given.cloned().or_else(default).filter(|value| !equals_unset(key, value))
     }
 
     /// Leaves a setting out.
@@ -205,7 +209,7 @@ impl Settings {
                 let default = |setting: &Setting| Some(serde_json::json!(defaults::default_value(setting, &relay)?));
                 let value = merged.insert(key.clone(), given.clone()).or_else(|| stored.values.get(&key).cloned());
                 let stored = value.or_else(|| settings::find(&key).and_then(default));
-                let is_unset = stored.is_none() && [serde_json::json!([]), serde_json::json!({})].contains(&given);
+                let is_unset = stored.is_none() && equals_unset(&key, &given);
                 // A table that the relay does not know has no records to differ from.
                 if is_among(&DECIDING, &key) && kept.is_some() && !is_unset && stored.as_ref() != Some(&given) {
                     comparison.differences.push(SettingDifference {
@@ -329,6 +333,7 @@ mod tests {
         assert_eq!(topics, ["other", "bills", "other"]);
         let differences: Vec<String> = settings.differences_from_relay().iter().map(ToString::to_string).collect();
         let expected = [
+            "columns.event_type is [] here, but not set for the relay",
             r#"route.topic is "other" here, but "orders" for the relay"#,
             r#"tables."billing.outbox".columns.payload is ["text"] here, but ["body"] for the relay"#,
         ];

@@ -36,7 +36,8 @@ Each entry on this page gives a setting's key and its default, followed in paren
   section `[tables."schema.name"]`.
 - A setting in `[columns]` takes a column, an [expression](tables.md#column-expressions), or a list of them. For each
   row, walpost uses the first entry in the list that has a value. For example, `["body", "payload"]` uses `payload` if
-  the column `body` is missing or NULL. `columns.published_at` has [its own syntax](tables.md#the-published-mark).
+  the column `body` is missing or NULL. The entry `NULL` allows all others to be missing, and an empty setting uses no
+  column. `columns.published_at` has [its own syntax](tables.md#the-published-mark).
 - A duration other than 0 needs a unit, as in `100ms`, `25s`, `5m` or `7d`. A size is a number of bytes, or has a unit,
   as in `32MiB` or `64MB`. Other numbers, including those of librdkafka's properties, have only digits.
 - In an environment variable, write a list as `a,b`, and pairs of names and values as `a=1,b=2`. In the file, you can

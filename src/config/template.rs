@@ -6,7 +6,7 @@ use super::amounts::{duration_text, size_text};
 use super::defaults::default_text;
 use super::kafka::PROPERTIES;
 use super::problem::alternatives;
-use super::settings::columns::DETECTED;
+use super::settings::columns::{DETECTED, NONE};
 use super::settings::{Kind, SETTINGS, Setting};
 use super::{Settings, kafka};
 
@@ -18,7 +18,8 @@ const HEAD: &str = "This file lists every setting of walpost. All settings are o
     file.";
 
 const COLUMNS_HELP: &str = "Unless a description says otherwise, walpost detects each column that is not named here. A \
-    setting can list several columns. For each row, walpost then uses the first one that exists and is not NULL.";
+    setting can list several columns. For each row, walpost then uses the first one that exists and is not NULL. \
+    An empty setting uses no column.";
 
 const PROPERTIES_HELP: &str = "This section accepts any librdkafka property that does not break walpost's guarantees. \
     You can also set a property with a variable such as WALPOST_KAFKA_LINGER_MS, or with a flag such as --kafka \
@@ -96,7 +97,7 @@ pub(super) fn description(setting: &Setting, implied: &str) -> String {
     if !setting.unset.is_empty() && setting.unset != implied {
         text.push_str(&format!(" By default, {}.", setting.unset));
     }
-    if let Some(empty) = setting.empty.filter(|empty| *empty != setting.unset) {
+    if let Some(empty) = setting.empty.filter(|empty| *empty != setting.unset && *empty != NONE) {
         text.push_str(&format!(" If this setting is empty, {empty}."));
     }
     text

@@ -27,7 +27,7 @@ pub use due::{is_ahead, is_delayed, is_history, is_schedule};
 pub use expression::ExpressionError;
 pub use field::Field;
 pub use mapping::Mapping;
-pub use mapping_error::{MappingError, UnresolvedField};
+pub use mapping_error::{MappingError, UnresolvedField, VanishedColumn};
 pub use mark::{MARK, PublishedMark};
 pub use poison::{PoisonError, PoisonReason};
 pub use reader::FieldReader;

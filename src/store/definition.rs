@@ -16,7 +16,7 @@ use crate::config::{
     TableDescription,
 };
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{Field, FieldReader, Mapping};
+use crate::message::outbox::{Field, FieldReader, Mapping, column_names};
 use crate::names::TableName;
 use crate::postgres::query::{self, Json, Params, QueryError};
 use crate::postgres::{Client, ErrorKind};
@@ -123,6 +123,7 @@ impl StoredTableDefinition {
         StoredColumnFacts {
             identity_column: self.identity_column.filter(|_| is_same_table),
             message_ids,
+            publishes_created_at: !table.headers.created_at.is_empty(),
             // The mapping has no entry for a field that a setting named.
             id_setting_has_changed: match (inferred(Field::Id), table.own.columns.id.first()) {
                 (Some(Some(inferred)), Some(named)) => inferred != named,
@@ -164,6 +165,7 @@ pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Tab
     table.own.columns.stored = StoredColumnFacts {
         validates_json,
         table: lookup.found().map(TableFacts::table_name),
+        in_catalog: lookup.found().map(|facts| column_names(&facts.relation())).unwrap_or_default(),
         ..facts.unwrap_or_default()
     };
     if table.own.connect.is_used() {
@@ -237,7 +239,10 @@ async fn streamed_so_far(
     };
     let shard = layout.in_state(ShardState::Open).next().map(|shard| shard.outbox(&table.outbox));
     let slot = shard.as_ref().unwrap_or(&table.outbox);
-    if !matches!(checkpoint::read(client, &slot.postgres.slot).await, Ok(Some(_))) {
+    let Ok(Some(checkpoint)) = checkpoint::read(client, &slot.postgres.slot).await else { return Ok(None) };
+    // The checkpoint does not show that another table has been streamed, so a doubt about its columns remains.
+    let has_streamed = table.listed.entry == 0 && !checkpoint.is_unused();
+    if !has_streamed && columns::mapping(table, facts).is_err() {
         return Ok(None);
     }
     let version = catalog::server_version(client).await?;
@@ -265,8 +270,7 @@ pub(crate) async fn store(
     facts: &TableFacts,
     writer: DefinitionWriter,
 ) -> Result<Option<Diagnosis>, QueryError> {
-    let relation = facts.relation();
-    let Ok(mapping) = Mapping::resolve(&relation, &table.own.columns, table.own.preset) else { return Ok(None) };
+    let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
     let schema = Schema::of(client).await?;
     if schema.receipts != ReceiptAccess::Writable {
         return Ok(None);

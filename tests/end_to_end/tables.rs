@@ -4,6 +4,7 @@ mod added;
 mod custom;
 mod foreign;
 mod known;
+mod lost_columns;
 mod migrations;
 mod moved_rows;
 mod patterns;

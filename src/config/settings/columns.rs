@@ -1,20 +1,35 @@
 //! Defines the settings of the section `[columns]`.
 
 use super::{Kind, Setting};
+use crate::config::{Columns, NO_COLUMN};
 
 /// The default of most settings in this section.
 pub(in crate::config) const DETECTED: &str = "the column is detected";
+
+/// The meaning of an empty setting in this section.
+pub(in crate::config) const NONE: &str = "no column is used";
+
+/// Records whether a field needs no column, and returns its columns.
+fn accept(columns: &mut Columns, field: &'static str, mut names: Vec<String>) -> Vec<String> {
+    if names.is_empty() || names.iter().any(|name| name == NO_COLUMN) {
+        columns.optional.insert(field);
+    } else {
+        columns.optional.remove(field);
+    }
+    names.retain(|name| name != NO_COLUMN);
+    names
+}
 
 /// Defines the setting `columns.<field>`.
 macro_rules! column {
     ($field:ident, $help:literal) => {
         Setting::new(
             concat!("columns.", stringify!($field)),
-            Kind::List(|c, names| c.main.columns.$field = names),
+            Kind::List(|c, names| c.main.columns.$field = accept(&mut c.main.columns, stringify!($field), names)),
             $help,
         )
         .unset(DETECTED, concat!("[\"", stringify!($field), "\"]"))
-        .empty(DETECTED)
+        .empty(NONE)
     };
 }
 
@@ -58,18 +73,14 @@ pub(super) const SCHEMA_ID: Setting = column!(
      value with a zero byte and this id. Leave it unset if the payload is the output of a registry's serializer, which \
      already has that prefix"
 )
-.unset("values have no prefix", "[\"schema_id\"]")
-.empty("values have no prefix");
+.unset("values have no prefix", "[\"schema_id\"]");
 
 pub(super) const PARTITION: Setting = column!(
     partition,
     "The column that contains the record's partition. walpost takes the value modulo the number of partitions. If the \
      value is NULL, the key determines the partition"
 )
-.unset(PARTITION_DETECTION, "[\"partition\"]")
-.empty(PARTITION_DETECTION);
-const PARTITION_DETECTION: &str =
-    "walpost detects this column only in a few table layouts, so name it if your table has one";
+.unset("walpost detects this column only in a few table layouts, so name it if your table has one", "[\"partition\"]");
 
 pub(super) const PUBLISHED_AT: Setting = column!(
     published_at,
@@ -77,5 +88,4 @@ pub(super) const PUBLISHED_AT: Setting = column!(
      constant, such as `status = 'SENT'`. The setting after_publish and the commands `backfill`, `recover`, \
      `hand-back` and `tail --compare` use it"
 )
-.unset("walpost uses the column published_at", "\"status = 'SENT'\"")
-.empty("walpost uses the column published_at");
+.unset("walpost uses the column published_at", "\"status = 'SENT'\"");

@@ -75,6 +75,16 @@ impl Field {
         }
     }
 
+    /// Returns whether the field's setting allows rows to have no column for it.
+    pub(crate) fn is_optional(self, columns: &Columns) -> bool {
+        columns.optional.contains(self.name())
+    }
+
+    /// Returns whether no setting decides about the field's column.
+    pub(crate) fn is_detected(self, columns: &Columns) -> bool {
+        self.configured(columns).is_empty() && !self.is_optional(columns)
+    }
+
     /// Returns the column names of this field in a preset's table.
     pub(super) fn preset_names(self, preset: Preset) -> Vec<&'static str> {
         let names: &[&str] = match (preset, self) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::expression::{Expression, ExpressionError, ValueSource};
-use super::mapping_error::{MappingError, UnresolvedField, column_names, nearest_name, table_name};
+use super::mapping_error::{MappingError, UnresolvedField, VanishedColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
 use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark};
 use crate::config::{ColumnDescription, Columns, Preset, Table, TableDescription};
@@ -15,8 +15,11 @@ use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::oid::{JSON, JSONB, LARGE_OBJECT, TIMES};
 use crate::pgoutput::{Column, Relation, Row};
 
+mod absent;
+mod doubts;
 mod inference;
 
+use absent::{lost_column, shapes_records};
 use inference::{detect_preset, stored_column, stored_for, topic_column};
 
 /// The assignment of one relation's columns to the fields of a message.
@@ -28,6 +31,8 @@ pub struct Mapping {
     by_name: Vec<Field>,
     /// Configured or previously detected columns that these rows lack.
     lacking: Vec<String>,
+    /// Those of them without which the records are different.
+    absent: Vec<VanishedColumn>,
     /// Fields that stay unmapped because several columns could hold them.
     ambiguous: Vec<(Field, Vec<String>)>,
     rows: RelationSource,
@@ -58,7 +63,12 @@ impl Mapping {
     /// Whether `aggregate_type` may be absent depends on the topic template, so
     /// [`crate::message::router::Router::bind`] checks that.
     pub fn resolve(relation: &Relation, columns: &Columns, preset: Option<Preset>) -> Result<Mapping, MappingError> {
-        Mapping::resolve_rows(relation, columns, preset, RelationSource::Catalog)
+        Mapping::resolve_rows(relation, columns, preset, RelationSource::Catalog, None)
+    }
+
+    /// Like [`Mapping::resolve`], but also fails if the table has a column about which only the user can decide.
+    pub fn of_table(relation: &Relation, table: &Table) -> Result<Mapping, MappingError> {
+        Mapping::resolve_rows(relation, &table.own.columns, table.own.preset, RelationSource::Catalog, Some(table))
     }
 
     fn resolve_rows(
@@ -66,14 +76,17 @@ impl Mapping {
         columns: &Columns,
         preset: Option<Preset>,
         rows: RelationSource,
+        table: Option<&Table>,
     ) -> Result<Mapping, MappingError> {
         let stored = stored_for(columns, preset);
+        let infers_topic = preset.is_none() && !Field::Topic.is_optional(columns);
         let mut mapping = Mapping {
             preset: preset.or(stored.map(|stored| stored.preset)).unwrap_or_else(|| detect_preset(relation)),
-            topic_column: topic_column(relation, stored).filter(|_| preset.is_none()),
+            topic_column: if infers_topic { topic_column(relation, stored) } else { None },
             found: [const { None }; Field::ALL.len()],
             by_name: Vec::new(),
             lacking: Vec::new(),
+            absent: Vec::new(),
             ambiguous: Vec::new(),
             rows,
             preset_is_set: preset.is_some(),
@@ -94,8 +107,8 @@ impl Mapping {
                 })?;
                 found = FieldReader::or(found, named);
             }
-            if field.configured(columns).is_empty() {
-                found = match stored_column(stored, field, relation) {
+            if field.is_detected(columns) {
+                found = match stored_column(columns, preset, field, relation) {
                     Some(chosen) => {
                         chosen.filter(|it| !it.by_name).and_then(|it| FieldReader::column(relation, &it.column))
                     }
@@ -110,7 +123,7 @@ impl Mapping {
         mapping.look_into_envelope(columns);
         if rows == RelationSource::Catalog {
             let wrong = |problem| MappingError::Mark { table: table_name(relation), problem };
-            mapping.mark = PublishedMark::find(relation, &columns.published_at).map_err(wrong)?;
+            mapping.mark = PublishedMark::of_settings(relation, columns).map_err(wrong)?;
         }
         let mut unclear = if preset.is_none() { mapping.find_by_name(relation, columns) } else { Vec::new() };
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
@@ -118,36 +131,48 @@ impl Mapping {
             // A large object cannot be relayed at all, and that error takes precedence.
             unclear.clear();
         }
-        let mut missing = Vec::new();
+        let mut missing = match table {
+            Some(table) if preset.is_none() => mapping.take_doubts(relation, table),
+            _ => Vec::new(),
+        };
+        for field in Field::ALL {
+            if let Some(name) = lost_column(relation, columns, preset, field) {
+                mapping.lacking.push(name.clone());
+                if shapes_records(field, columns) {
+                    mapping.found[field as usize] = None;
+                    mapping.absent.push(VanishedColumn { field, names: vec![name.clone()] });
+                }
+            }
+        }
+        mapping.check_absent(relation, columns)?;
         for field in Field::ALL {
             if mapping.found(field).is_some() {
                 continue;
             }
             let configured = field.configured(columns);
+            let is_named = !configured.is_empty() && !field.is_optional(columns);
             let required = match field {
-                Field::AggregateId => !columns.key_optional || !configured.is_empty(),
+                Field::AggregateId => !columns.key_optional,
                 Field::Payload => true,
-                Field::MessageId => {
-                    configured.is_empty() && mapping.found(Field::Id).is_none() && columns.id.is_empty()
-                }
+                Field::MessageId => !is_named && mapping.found(Field::Id).is_none() && columns.id.is_empty(),
                 _ => false,
             };
             let candidates = unclear.iter().find(|(of, _)| *of == field).map(|(_, names)| names.clone());
-            if rows == RelationSource::Wal && configured.is_empty() {
-                let detected = stored.and_then(|stored| stored.fields.get(field.name())?.as_ref());
-                let gone = detected.filter(|detected| FieldReader::column(relation, &detected.column).is_none());
-                mapping.lacking.extend(gone.map(|detected| detected.column.clone()));
-            }
-            if rows == RelationSource::Wal && !configured.is_empty() {
+            if rows == RelationSource::Wal && is_named {
                 mapping.lacking.extend_from_slice(configured);
-            } else if required || !configured.is_empty() || candidates.is_some() {
+                // A row without its payload is unsendable, and never published.
+                if field != Field::Payload && shapes_records(field, columns) {
+                    mapping.absent.push(VanishedColumn { field, names: configured.to_vec() });
+                }
+            } else if required || is_named || candidates.is_some() {
                 missing.push((field, candidates.unwrap_or_default()));
             }
         }
-        if missing.is_empty() {
-            return Ok(mapping);
+        if !missing.is_empty() {
+            return Err(mapping.error(relation, columns, missing));
         }
-        Err(mapping.error(relation, columns, missing))
+        mapping.check_absent(relation, columns)?;
+        Ok(mapping)
     }
 
     fn error(&self, relation: &Relation, columns: &Columns, missing: Vec<(Field, Vec<String>)>) -> MappingError {
@@ -182,8 +207,13 @@ impl Mapping {
             MESSAGES_OID => Mapping::resolve(relation, &Columns::default(), Some(Preset::Walpost)),
             _ => {
                 let separates_tables = table.outbox.kind().separates_tables();
-                let mut mapping =
-                    Mapping::resolve_rows(relation, &table.own.columns, table.own.preset, RelationSource::Wal)?;
+                let mut mapping = Mapping::resolve_rows(
+                    relation,
+                    &table.own.columns,
+                    table.own.preset,
+                    RelationSource::Wal,
+                    Some(table),
+                )?;
                 if mapping.found(Field::AggregateId).is_none() && !table.own.columns.key_optional {
                     // These rows cannot wait in the queue of a key, so later rows of their keys would overtake them.
                     return Err(mapping.error(relation, &table.own.columns, vec![(Field::AggregateId, Vec::new())]));
@@ -225,7 +255,10 @@ impl Mapping {
 
     /// Returns the id of a row that cannot become a message.
     pub(super) fn id_of(row: &Row, columns: &Columns) -> Option<Bytes> {
-        let mapping = Mapping::resolve_rows(&row.relation, columns, None, RelationSource::Wal).ok()?;
+        // An absent column must not hide the id.
+        let mut columns = columns.clone();
+        columns.stored.in_catalog.clear();
+        let mapping = Mapping::resolve_rows(&row.relation, &columns, None, RelationSource::Wal, None).ok()?;
         mapping.message_id(row).ok()?
     }
 

@@ -3,6 +3,7 @@
 
 use super::Field;
 use super::expression::ExpressionError;
+use crate::config::NO_COLUMN;
 use crate::pgoutput::Relation;
 
 /// The maximum number of columns that are suggested for one field.
@@ -25,6 +26,8 @@ pub enum MappingError {
         /// The column of the payload, if there is one.
         payload: Option<String>,
     },
+    #[error("table {table} {}. The columns that its publication sends are {}", losses(.columns), existing.join(", "))]
+    Vanished { table: String, columns: Vec<VanishedColumn>, existing: Vec<String> },
     #[error("columns.published_at does not match table {table}: {problem}")]
     Mark { table: String, problem: String },
     #[error("{setting} is {text:?}, which is not a valid column expression: {error}")]
@@ -70,16 +73,44 @@ pub struct UnresolvedField {
     pub candidates: Vec<String>,
 }
 
+/// A field whose detected or configured column was renamed or dropped.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VanishedColumn {
+    pub field: Field,
+    pub names: Vec<String>,
+}
+
+fn setting(field: Field) -> String {
+    format!("columns.{} (WALPOST_COLUMNS_{})", field.name(), field.name().to_uppercase())
+}
+
+fn losses(columns: &[VanishedColumn]) -> String {
+    let loss = |VanishedColumn { field, names }: &VanishedColumn| {
+        let quoted = Vec::from_iter(names.iter().map(|name| toml::Value::from(name.as_str()).to_string())).join(", ");
+        let renamed = format!("lacks the column {quoted}; set {} to [\"OTHER_NAME\", {quoted}]", setting(*field));
+        match field {
+            Field::Payload => renamed,
+            _ => format!("{renamed} if it was renamed, or to [{quoted}, \"{NO_COLUMN}\"] if it was dropped"),
+        }
+    };
+    columns.iter().map(loss).collect::<Vec<_>>().join(", and it ")
+}
+
 fn problems(missing: &[UnresolvedField]) -> String {
     let problem = |missing: &UnresolvedField| {
         let name = missing.field.name();
         let hint = hint(&missing.nearest);
         let [looked_for, candidates] = [&missing.looked_for, &missing.candidates].map(|names| names.join("\" and \""));
-        let setting = format!("columns.{name} (WALPOST_COLUMNS_{})", name.to_uppercase());
-        if missing.candidates.is_empty() {
-            format!("has no column for {name}: looked for \"{looked_for}\"{hint}; set {setting} to its name")
-        } else {
-            format!("has several columns that could be {name}: \"{candidates}\"; set {setting} to the correct one")
+        let setting = setting(missing.field);
+        match missing.candidates.len() {
+            0 => format!("has no column for {name}: looked for \"{looked_for}\"{hint}; set {setting} to its name"),
+            1 => format!(
+                "has a column that could be {name}: \"{candidates}\"; set {setting} to it, or to an empty string to \
+                 leave it out of the records"
+            ),
+            _ => {
+                format!("has several columns that could be {name}: \"{candidates}\"; set {setting} to the correct one")
+            }
         }
     };
     missing.iter().map(problem).collect::<Vec<_>>().join(", and ")
@@ -94,9 +125,14 @@ fn section(missing: &[UnresolvedField], free: &[String], payload: &Option<String
     text += "\n[columns]";
     for UnresolvedField { field, candidates, .. } in missing {
         let offered = if candidates.is_empty() { free } else { candidates };
-        let json = payload.as_ref().filter(|_| !matches!(field, Field::Payload | Field::Headers));
+        let is_doubt = !candidates.is_empty() && matches!(field, Field::Topic | Field::Headers);
+        let offers_json = !is_doubt && !matches!(field, Field::Payload | Field::Headers);
+        let json = if offers_json { payload.as_ref() } else { None };
         for name in offered.iter().take(OFFERED).chain(&json.map(|json| format!("{json}->>'member'"))) {
             text += &format!("\n# {} = {}", field.name(), toml::Value::from(name.as_str()));
+        }
+        if is_doubt {
+            text += &format!("\n# {0} = \"\"  # an empty columns.{0} uses no column", field.name());
         }
         if *field == Field::Payload {
             text += "\n# payload = \"*\"  # the whole row as a JSON object";

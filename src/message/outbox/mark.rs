@@ -1,6 +1,7 @@
 //! The mark by which a polling relay records that it has published a row. `columns.published_at` specifies it as a
 //! column or as a condition such as `status = 'SENT'`. An entry such as `+sent_at` names a column that is set with it.
 
+use crate::config::Columns;
 use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
 use crate::pgoutput::{Column, Relation};
@@ -26,6 +27,14 @@ pub struct PublishedMark {
 }
 
 impl PublishedMark {
+    /// Returns the mark that the settings give this relation. There is none if `columns.published_at` is empty.
+    pub fn of_settings(relation: &Relation, columns: &Columns) -> Result<Option<PublishedMark>, String> {
+        if columns.published_at.is_empty() && columns.optional.contains("published_at") {
+            return Ok(None);
+        }
+        PublishedMark::find(relation, &columns.published_at)
+    }
+
     /// Evaluates the mark for a value of its column in the stream.
     pub fn is_set(&self, text: &[u8]) -> bool {
         self.marked.as_ref().is_none_or(|it| it.as_bytes() == text.trim_ascii_end())

@@ -43,6 +43,8 @@ struct KnownTable {
     /// See [`row_moves::new_rows_are_marked`].
     new_rows_are_marked: bool,
     parts: TableParts,
+    /// A row that commits after this position cannot be older than a column of the mapping.
+    inspected_at: Option<Lsn>,
 }
 
 /// The configured tables, and what is known about the other relations in one stream.
@@ -96,12 +98,19 @@ impl KnownTables {
             moving_columns: table.moving_columns.clone(),
             new_rows_are_marked: row_moves::new_rows_are_marked(table),
             parts: TableParts::none(table),
+            inspected_at: None,
         };
         self.by_oid.insert(table.oid, known);
     }
 
     pub fn outbox(&self) -> &Outbox {
         &self.outbox
+    }
+
+    /// Adds the position at which the current tables were inspected.
+    pub fn inspected_at(mut self, position: Lsn) -> KnownTables {
+        self.by_oid.values_mut().for_each(|table| table.inspected_at = Some(position));
+        self
     }
 
     /// Adds the positions at which the tables were taken over.

@@ -48,7 +48,8 @@ impl SessionStarter {
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let waiting = self.outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
-        let tables = KnownTables::published(&self.outbox, &plan.tables).after(&plan.take_over);
+        let tables =
+            KnownTables::published(&self.outbox, &plan.tables).inspected_at(unpublished_from).after(&plan.take_over);
 
         let slow_start = SlowStart::of(self);
         let opening = self.open_stores(&control, &plan, &tables, epoch);

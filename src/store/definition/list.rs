@@ -63,10 +63,16 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
     let members = members::stored(client, schema, &outbox.postgres.slot).await?;
     let skipped: HashSet<u32> = members.iter().filter(|it| it.is_skipped).map(|it| it.oid).collect();
+    let classified = classify(list, &found, &stored, &watches, &skipped);
+    let unchanged =
+        |table: &ListedTable| known.with_oid(table.oid).filter(|it| (&it.name, it.state) == (&table.name, table.state));
+    let changed = Vec::from_iter(classified.iter().filter(|table| unchanged(table).is_none()).map(|table| table.oid));
+    let names =
+        query::read(client, "the tables' columns").all(statement!(definition, column_names), &[&changed]).await?;
+    let mut column_names: HashMap<u32, Vec<String>> = names.into_iter().collect();
     let mut tables = Vec::new();
-    for table in classify(list, &found, &stored, &watches, &skipped) {
-        let unchanged = known.with_oid(table.oid).filter(|it| (&it.name, it.state) == (&table.name, table.state));
-        if let Some(unchanged) = unchanged {
+    for table in classified {
+        if let Some(unchanged) = unchanged(&table) {
             tables.push(unchanged.clone());
             continue;
         }
@@ -78,8 +84,9 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
             completed = apply_to_table(client, &completed).await?;
         } else {
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
+            let in_catalog = column_names.remove(&table.oid).unwrap_or_default();
             completed.own.columns.stored =
-                StoredColumnFacts { validates_json, table: Some(table.name.clone()), ..facts };
+                StoredColumnFacts { validates_json, in_catalog, table: Some(table.name.clone()), ..facts };
             completed.own.columns.inferred = definition.filter(|_| !outbox.is_development).map(|it| it.mapping.clone());
         }
         Arc::make_mut(&mut table).columns = completed.own.columns;

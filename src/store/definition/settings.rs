@@ -126,7 +126,7 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
         // Earlier releases stored only the columns that no setting named.
         let is_unknown = |field: &Field| {
             *oid != 0
-                && field.configured(&settings.main.columns).is_empty()
+                && field.is_detected(&settings.main.columns)
                 && !definition.mapping.fields.contains_key(field.name())
         };
         let unknown = Field::ALL.into_iter().filter(is_unknown).map(|field| format!("columns.{}", field.name()));
@@ -190,7 +190,8 @@ fn names_inferred_column(difference: &SettingDifference, main: &StoredTableDefin
     let of_table = |table: &String| rows.iter().find(|(name, ..)| name == table).map(|(.., Json(it))| it);
     let inferred = || {
         let definition = difference.table.as_ref().map_or(Some(main), of_table)?;
-        definition.mapping.fields.get(difference.key.strip_prefix("columns.")?)?.as_ref()
+        definition.mapping.fields.get(difference.key.strip_prefix("columns.")?)
     };
-    difference.stored.is_none() && inferred().is_some_and(|it| difference.given == serde_json::json!([it.column]))
+    let names = inferred().map(|chosen| Vec::from_iter(chosen.iter().map(|chosen| &chosen.column)));
+    difference.stored.is_none() && names.is_some_and(|names| difference.given == serde_json::json!(names))
 }

@@ -327,8 +327,8 @@ fn a_surviving_row_does_not_look_deleted_because_of_its_types_or_a_migration() {
              create table outbox_messages (id serial primary key, aggregate_id varchar(9) collate \"C\" default 'k',
                  payload {payload}, headers jsonb, created_at timestamptz default '2024-03-04 05:06:07.89Z')"
         );
-        let outbox = ShortPayloadOutbox::with(&postgres, &table);
-        outbox.run("setup");
+        let mut outbox = ShortPayloadOutbox::with(&postgres, &table);
+        outbox.set("COLUMNS_AGGREGATE_ID", "aggregateid,aggregate_id").run("setup");
         outbox.add("1");
         outbox.sql.execute(migration);
         outbox.add("2");
@@ -348,7 +348,7 @@ fn a_reused_id_does_not_hide_a_deleted_row_whose_column_was_renamed_or_converted
         let table =
             "create table outbox_messages (id serial primary key, aggregate_id varchar(9) default 'k', payload text)";
         let mut outbox = ShortPayloadOutbox::with(&postgres, table);
-        outbox.set(setting, value).run("setup");
+        outbox.set("COLUMNS_AGGREGATE_ID", "aggregateid,aggregate_id").set(setting, value).run("setup");
         publish_first_row(&outbox);
         outbox.sql.execute("insert into outbox_messages values (2, 'deleted', '2')");
         outbox.sql.execute("insert into outbox_messages values (3, 'kept', '3')");

@@ -240,29 +240,13 @@ fn older_rows_that_lack_a_newly_mapped_column_do_not_stop_the_relay() {
 #[test]
 fn null_headers_are_empty_and_only_reserved_names_in_a_guessed_column_are_dropped() {
     let postgres = Postgres::start_major(MAJOR);
-    for (column, second) in [("headers", "null"), ("metadata", r#"{"origin": "web", "tenant": "acme"}"#)] {
+    for (column, second) in [("headers", "null"), ("message_headers", r#"{"origin": "web", "tenant": "acme"}"#)] {
         let table = CustomOutbox::new(&postgres, &format!("(key text, body text, {column} jsonb, id serial)"), "");
         table.run("setup");
         table.insert(&format!(r#"values ('k', '1', '{{"tenant": "acme"}}'), ('k', '2', '{second}')"#));
         table.run("run --until-caught-up");
         let headers = |record: &ConsumedRecord| (record.header("tenant").is_some(), record.header("origin"));
         let headers: Vec<_> = table.records().iter().map(headers).collect();
-        assert_eq!(headers, [(true, None), (column == "metadata", None)], "{column}");
+        assert_eq!(headers, [(true, None), (column == "message_headers", None)], "{column}");
     }
-}
-
-#[test]
-fn the_relay_warns_if_a_detected_column_is_renamed() {
-    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
-    let relay = fixture.walpost("run").spawn();
-    relay.wait_streaming();
-    fixture.sql().execute(&format!(
-        "alter table outbox_messages rename message_id to renamed;
-         insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{}', 'k', 'e', '1')",
-        fixture.name
-    ));
-    relay.wait_published(1, seconds(40));
-    relay.stop();
-    assert_eq!(relay.log().matches("do not contain message_id").count(), 1, "{}", relay.log());
 }

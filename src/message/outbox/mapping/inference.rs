@@ -2,6 +2,7 @@
 //! names.
 
 use super::Mapping;
+use super::absent::shapes_records;
 use crate::config::{Columns, InferredColumn, InferredMapping, Preset, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::field::{TOPIC_NAMES, plain};
@@ -30,22 +31,22 @@ pub(super) fn stored_for(columns: &Columns, preset: Option<Preset>) -> Option<&I
 }
 
 /// Returns the stored choice for a field, which may be that it has no column. The outer `None` means that a new choice
-/// is needed, which is also the case if the relation lacks the stored column.
+/// is needed, which is also the case if the relation lacks the stored column and no record depends on it.
 pub(super) fn stored_column<'a>(
-    stored: Option<&'a InferredMapping>,
+    columns: &'a Columns,
+    preset: Option<Preset>,
     field: Field,
     relation: &Relation,
 ) -> Option<Option<&'a InferredColumn>> {
-    let chosen = stored?.fields.get(field.name())?.as_ref();
-    chosen.is_none_or(|chosen| FieldReader::column(relation, &chosen.column).is_some()).then_some(chosen)
+    let chosen = stored_for(columns, preset)?.fields.get(field.name())?.as_ref();
+    let is_gone = chosen.is_some_and(|chosen| FieldReader::column(relation, &chosen.column).is_none());
+    (!is_gone || shapes_records(field, columns)).then_some(chosen)
 }
 
 /// Returns the only column that is named like a topic.
 pub(super) fn topic_column(relation: &Relation, stored: Option<&InferredMapping>) -> Option<FieldReader> {
-    if let Some(stored) = stored
-        && let chosen @ Some(_) = FieldReader::column(relation, stored.topic_column.as_ref()?)
-    {
-        return chosen;
+    if let Some(stored) = stored {
+        return FieldReader::column(relation, stored.topic_column.as_ref()?);
     }
     let mut columns = relation.columns.iter().filter(|column| TOPIC_NAMES.contains(&plain(&column.name).as_str()));
     FieldReader::column(relation, &columns.next()?.name).filter(|_| columns.next().is_none())
@@ -62,7 +63,7 @@ impl Mapping {
             (Field::Topic, &TOPIC_NAMES),
             (Field::Headers, Field::Headers.other_names()),
         ] {
-            if field.configured(columns).is_empty()
+            if field.is_detected(columns)
                 && self.found(field).is_none()
                 && let Some(found) = payload.sibling(names)
             {
@@ -88,12 +89,12 @@ impl Mapping {
                 Field::Partition => !has_topic || was_readable,
                 _ => false,
             };
-            let is_stored = matches!(stored_column(stored_for(columns, None), field, relation), Some(Some(_)));
-            if is_skipped && !is_stored || is_mapped(self, field) || !field.configured(columns).is_empty() {
+            let is_stored = matches!(stored_column(columns, None, field, relation), Some(Some(_)));
+            if is_skipped && !is_stored || is_mapped(self, field) || !field.is_detected(columns) {
                 continue;
             }
             let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
-            if let Some(chosen) = stored_column(stored_for(columns, None), field, relation) {
+            if let Some(chosen) = stored_column(columns, None, field, relation) {
                 let reader = chosen.and_then(|chosen| FieldReader::column(relation, &chosen.column));
                 let reader = reader.filter(|reader| reader.plain().is_some_and(|index| !used.contains(&index)));
                 self.by_name.extend(reader.is_some().then_some(field));

@@ -199,17 +199,19 @@ impl StreamMappings {
         };
         let table = &self.known.outbox.of_row(relation.oid, &relation.schema, &relation.name);
         let mapping = Mapping::of_stream(relation, table).map_err(unreadable)?;
+        let known = self.known.table_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
+        if known.and_then(|known| known.inspected_at).is_some_and(|position| commit_lsn > position) {
+            mapping.require_all_columns(relation, table).map_err(unreadable)?;
+        }
         router.bind(relation, &mapping).map_err(unreadable)?;
         tracing::debug!(table = name, "rows of {name} are read with its current columns");
         if !mapping.lacking().is_empty() {
             let columns = mapping.lacking().join(", ");
             tracing::warn!(
                 "rows of {name} do not contain {columns}, so those values are treated as NULL. This is expected for \
-                 rows from before a column was added; if a column was renamed, list both names in its setting \
-                 (docs/tables.md)"
+                 rows from before a column was added"
             );
         }
-        let known = self.known.table_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
         let moving = row_moves::moving_columns_of(known.map_or(&[], |it| &it.moving_columns), table, &mapping);
         let identifies_moves = !moving.is_empty() && !known.is_some_and(|known| known.new_rows_are_marked);
         let mark = relation.columns.iter().position(|column| column.name == MARK).filter(|_| identifies_moves);
@@ -221,7 +223,7 @@ impl StreamMappings {
                  remedy"
             );
         }
-        let loaded_mark = PublishedMark::find(relation, &table.own.columns.published_at)
+        let loaded_mark = PublishedMark::of_settings(relation, &table.own.columns)
             .unwrap_or_default()
             .filter(|it| it.column != MARK || !known.is_some_and(|known| known.new_rows_are_marked))
             .and_then(|it| Some((relation.columns.iter().position(|column| column.name == it.column)?, it)));
