@@ -14,8 +14,15 @@ BEGIN
             || 'walpost.last_rows TO ' || held.grantee;
         -- pg_dump also reads the sequences.
         IF held.privilege_type = 'SELECT' THEN
-            EXECUTE 'GRANT SELECT ON TABLE walpost.joining_rows TO ' || held.grantee;
             EXECUTE 'GRANT SELECT ON ALL SEQUENCES IN SCHEMA walpost TO ' || held.grantee;
         END IF;
+    END LOOP;
+    -- Both tables hold events.
+    FOR held IN
+        SELECT CASE acl.grantee WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(acl.grantee)) END AS grantee
+        FROM pg_class c, aclexplode(c.relacl) acl
+        WHERE c.oid = 'walpost.parked_messages'::regclass AND acl.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE 'GRANT SELECT ON TABLE walpost.joining_rows TO ' || held.grantee;
     END LOOP;
 END $privileges$;

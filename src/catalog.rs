@@ -8,6 +8,7 @@ use crate::units::Lsn;
 pub mod checkpoint;
 pub(crate) mod columns;
 pub(crate) mod connector;
+pub(crate) mod exposure;
 pub mod fingerprint;
 pub mod history;
 mod inspection;

@@ -38,7 +38,7 @@ mod transaction;
 pub use address::ConnectionStringError;
 pub use client::Client;
 pub use connect_error::ConnectError;
-pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StreamError, kind_of};
+pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StatementError, StreamError, kind_of};
 pub use query::QueryError;
 pub(crate) use remedy::{grants_command, grants_command_for, own_role_sql};
 pub use tokio_postgres::Error as SqlError;

@@ -1,9 +1,9 @@
 -- name: dumping_roles
 -- Lists the roles that can read all of the application's tables and sequences, as pg_dump requires, but not everything
--- in the schema walpost. If that schema does not exist yet, the current role will own it. A relay's role is omitted unless
+-- in the schema walpost or all of the outbox's partitions, whose oids are $2. If that schema does not exist yet, the current role will own it. A relay's role is omitted unless
 -- it owns a table. $1 the role that is about to get a relay's privileges.
 WITH relations AS MATERIALIZED (
-    SELECT c.oid, c.relname, c.relowner, c.relnamespace, n.nspname = 'walpost' AS is_own
+    SELECT c.oid, c.relname, c.relowner, c.relnamespace, n.nspname = 'walpost' OR c.oid = ANY ($2::oid[]) AS is_own
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relkind IN ('r', 'p', 'S') AND n.nspname !~ '^(pg_|information_schema$)' AND NOT EXISTS (
         SELECT FROM pg_depend d WHERE d.classid = 'pg_class'::regclass AND d.objid = c.oid AND d.deptype = 'e')
@@ -16,10 +16,10 @@ WHERE r.rolcanlogin AND NOT pg_has_role(r.oid, 'pg_read_all_data', 'USAGE')
   AND NOT EXISTS (SELECT FROM relations WHERE NOT is_own AND NOT (
       has_table_privilege(r.oid, oid, 'SELECT') AND has_schema_privilege(r.oid, relnamespace, 'USAGE')))
   AND (is_owner OR EXISTS (SELECT FROM relations WHERE NOT is_own) AND r.rolname IS DISTINCT FROM $1::text AND NOT EXISTS (
-      SELECT FROM relations WHERE is_own AND relname = 'checkpoint' AND has_table_privilege(r.oid, oid, 'UPDATE')))
+      SELECT FROM relations WHERE is_own AND relname = 'parked_messages' AND has_table_privilege(r.oid, oid, 'UPDATE')))
   AND NOT coalesce(
       (SELECT bool_and(has_table_privilege(r.oid, oid, 'SELECT') AND has_schema_privilege(r.oid, relnamespace, 'USAGE'))
-       FROM relations WHERE is_own),
+       FROM relations WHERE is_own HAVING to_regnamespace('walpost') IS NOT NULL),
       pg_has_role(r.oid, current_user, 'USAGE'))
 ORDER BY 1 LIMIT 20
 

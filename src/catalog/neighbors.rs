@@ -1,5 +1,6 @@
 //! Finds the other users of a database that walpost's objects affect: backups, logical replicas and triggers.
 
+use super::exposure::{self, ClosedTables};
 use super::{Inspection, TableFacts};
 use crate::config::{AfterPublish, Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
@@ -91,25 +92,16 @@ async fn of_schema(
     let lacks_outbox = database.table().is_none() && outbox.kind().requires_its_table();
     let catalog = query::read(client, WHAT);
     let mut effects = Vec::new();
-    let roles = catalog.all::<String>(statement!(neighbors, dumping_roles), &[&relay_role]).await?.join(", ");
+    let closed = exposure::closed_tables(client, &exposure::outbox_oids(outbox, database.table())).await?;
+    let params: query::Params<'_> = &[&relay_role, &closed.partition_oids];
+    let roles = catalog.all::<String>(statement!(neighbors, dumping_roles), params).await?.join(", ");
     if !roles.is_empty() {
-        let grants = ["TABLES", "SEQUENCES"].map(|kind| {
-            format!(
-                "GRANT SELECT ON ALL {kind} IN SCHEMA walpost TO {roles}; \
-                 ALTER DEFAULT PRIVILEGES IN SCHEMA walpost GRANT SELECT ON {kind} TO {roles}"
-            )
-        });
-        let remedy = format!(
-            "if such a role makes backups or schema dumps, run this after `walpost setup`, as the same user: GRANT USAGE \
-             ON SCHEMA walpost TO {roles}; {}",
-            grants.join("; ")
-        );
         effects.push(SideEffect {
             check: "database.backups",
             consequence: "pg_dump fails for a role that cannot read every table",
             diagnosis: Diagnosis::new(
-                format!("these roles can read everything but the schema walpost: {roles}"),
-                remedy,
+                format!("these roles can read everything but walpost's own tables: {roles}"),
+                dump_remedy(&roles, &closed),
             ),
         });
     }
@@ -129,6 +121,23 @@ async fn of_schema(
         });
     }
     Ok(effects)
+}
+
+fn dump_remedy(roles: &str, closed: &ClosedTables) -> String {
+    const CONDITION: &str = "if such a role makes backups or schema dumps";
+    // `setup` would revoke a grant on the tables again.
+    if closed.has_row_security {
+        return format!("{CONDITION}, run this as a superuser: GRANT pg_read_all_data TO {roles}");
+    }
+    let mut grants = vec![format!("GRANT USAGE ON SCHEMA walpost TO {roles}")];
+    for kind in ["TABLES", "SEQUENCES"] {
+        grants.push(format!("GRANT SELECT ON ALL {kind} IN SCHEMA walpost TO {roles}"));
+        grants.push(format!("ALTER DEFAULT PRIVILEGES IN SCHEMA walpost GRANT SELECT ON {kind} TO {roles}"));
+    }
+    if let Some(partitions) = &closed.partition_names {
+        grants.push(format!("GRANT SELECT ON {partitions} TO {roles}"));
+    }
+    format!("{CONDITION}, run this after `walpost setup`, as the same user: {}", grants.join("; "))
 }
 
 /// Returns what the configured cleanup of a table affects.

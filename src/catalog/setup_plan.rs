@@ -5,7 +5,7 @@
 use super::checkpoint::SCHEMA_VERSION;
 use super::row_moves::{default_partition, unmarked_moves};
 use super::slot::{self, SlotFacts};
-use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns};
+use super::{COLUMN_LISTS, ColumnFacts, PublicationFacts, TableFacts, columns, exposure};
 use crate::config::{Preset, Settings};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{block, fill, without_comments};
@@ -221,7 +221,11 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         _ => {
             let schema = without_comments(include_str!("../../sql/002_schema.sql"));
             let added = if present.schema_version.is_some() { schema_completion() } else { added_tables() };
-            SetupStep::todo(SetupObjectKind::Schema, title, format!("{schema}\n{added}"))
+            SetupStep::todo(
+                SetupObjectKind::Schema,
+                title,
+                format!("{schema}\n{added}\n{}", exposure::close_new_schema()),
+            )
         }
     });
     if !wanted.without_table {
@@ -271,7 +275,9 @@ fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -
     };
     // Before Postgres 17, a partitioned table cannot have an identity column.
     let mut statements = match wanted.partitioning {
-        Some(Partitioning::Ring) => vec![ring::creation(name), sequence_rights(&table)],
+        Some(Partitioning::Ring) => {
+            vec![ring::creation(name), exposure::close_new_partitions(&table), sequence_rights(&table)]
+        }
         Some(Partitioning::Days) => vec![create(BY_DAY), sequence_rights(&table), day_routines::creation(&table)],
         None => vec![create(table_file(preset))],
     };
@@ -400,7 +406,7 @@ pub fn whole_schema() -> String {
     let [schema, shards] = [include_str!("../../sql/002_schema.sql"), include_str!("../../sql/004_shards.sql")];
     // A subscriber that copies the tables receives their rows from the publisher.
     let schema = schema.split("INSERT INTO").next().unwrap_or(schema);
-    [without_comments(schema), without_comments(shards), added_tables()].join("\n")
+    [without_comments(schema), without_comments(shards), added_tables(), exposure::close_new_schema()].join("\n")
 }
 
 /// Returns the note for the quoted role that `--grants` names.

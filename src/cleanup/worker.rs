@@ -159,9 +159,7 @@ impl TableWorker {
     }
 
     fn report_failure(&mut self, error: &Failure) {
-        // The detail of a constraint violation quotes the row, and a payload must not appear in the status or the log.
-        let mut text = error.to_string();
-        text.truncate(text.find("DETAIL:").map_or(text.len(), |at| text[..at].trim_end().len()));
+        let text = error.to_string();
         self.status.cleanup.set_failure(&self.table.own.name, Some(text.clone()));
         if self.warned.is_none_or(|(kind, at)| kind != error.kind() || at.elapsed() >= WARN_EVERY) {
             tracing::warn!("cannot mark or delete published rows (retrying): {text}");

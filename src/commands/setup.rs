@@ -25,6 +25,7 @@ use crate::store::take_over::TakeOver;
 use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
+mod exposure;
 mod failover;
 mod first_rows;
 mod gap;
@@ -225,6 +226,7 @@ impl Setup<'_> {
         let outbox = &self.find_tables(settings).await?;
         self.accept_added_tables(outbox).await?;
         self.print_stored_settings(outbox)?;
+        self.close_tables(outbox).await?;
         self.warn_about_side_effects(outbox).await?;
         match self.args.shards {
             Some(count) => self.reshard(outbox, count).await?,

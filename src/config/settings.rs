@@ -112,7 +112,7 @@ pub static SETTINGS: &[Setting] = &[
         }),
         "What the relay does with a message that can never be sent. `park` stores the message, and later ones with the \
          same topic and key, until you retry or discard it. `stop` stops publishing until you fix the cause and \
-         restart the relay. `dead_letter` sends the message to dead_letter.topic. `skip` logs the message and \
+         restart the relay. `dead_letter` sends the message to dead_letter.topic. `skip` logs its id and \
          continues",
     )
     .default("park"),

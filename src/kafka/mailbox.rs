@@ -150,15 +150,12 @@ impl FailedReport {
         Self { generation, ticket, code, detail: None, possibly_persisted: false, without_offset: false, record }
     }
 
+    /// Describes the failure without [`FailedReport::detail`], which may quote the record.
     pub fn text(&self) -> String {
-        match &self.detail {
-            Some(detail) => detail.clone(),
-            // librdkafka does not pass on the broker's message.
-            None if self.code == Code::InvalidRecord && self.record.key.is_none() => {
-                format!("{}; the record has no key, and a compacted topic requires one", self.code)
-            }
-            None => self.code.to_string(),
+        if self.code == Code::InvalidRecord && self.record.key.is_none() {
+            return format!("{}; the record has no key, and a compacted topic requires one", self.code);
         }
+        self.code.to_string()
     }
 }
 

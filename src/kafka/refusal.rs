@@ -21,6 +21,15 @@ pub(super) const EVENT_HUBS_THROTTLES: &str = "Event Hubs throttles the namespac
 /// The broker's message for the valid records of a rejected batch contains this text.
 const PART_OF_A_BATCH: &str = "part of a batch which had";
 
+/// Introduces a broker's own words about a record, which come last.
+pub(super) const BROKER_SAYS: &str = "; the broker says: ";
+
+/// Returns the part of a record's error that may appear in the log and the status. A broker that validates records may
+/// quote them.
+pub fn without_broker_text(error: &str) -> &str {
+    error.split_once(BROKER_SAYS).map_or(error, |(own_words, _)| own_words)
+}
+
 /// Describes a cluster that answers the request for a producer id with `error`.
 pub(super) fn no_producer_id(error: impl std::fmt::Display) -> Diagnosis {
     Diagnosis::new(

@@ -8,8 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::config::{ConnectFormat, OnNullKey, OnNullPayload, Outbox, Partitioner, Settings, Table};
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, column_names,
-    nearest_name, table_name,
+    Field, FieldReader, Mapping, MappingError, OutboxMessage, PoisonError, PoisonReason, column_names, nearest_name,
+    table_name,
 };
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row, oid};
@@ -435,7 +435,7 @@ fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<B
     let Some(number) = number.filter(|number| i32::try_from(*number).is_ok()) else {
         return Err(PoisonError::new(
             PoisonReason::BadPayload,
-            format!("the schema id is {}, but must be an integer from 0 to {}", QuotedBytes(schema_id), i32::MAX),
+            format!("the schema id must be an integer from 0 to {}", i32::MAX),
         ));
     };
     let mut value = BytesMut::with_capacity(5 + payload.len());
@@ -448,13 +448,8 @@ fn framed(payload: Option<&Bytes>, schema_id: Option<&Bytes>) -> Result<Option<B
 /// Parses the partition that a row specifies.
 fn partition_number(text: &[u8]) -> Result<u32, PoisonError> {
     let number = std::str::from_utf8(text).ok().and_then(|text| text.parse::<u32>().ok());
-    number.ok_or_else(|| {
-        let sentence = format!(
-            "the row's partition (columns.partition) is {}, but must be a non-negative integer",
-            QuotedBytes(text)
-        );
-        PoisonError::new(PoisonReason::BadKey, sentence)
-    })
+    let sentence = "the row's partition (columns.partition) must be a non-negative integer";
+    number.ok_or_else(|| PoisonError::new(PoisonReason::BadKey, sentence))
 }
 
 fn null_key(column: &str, empty: bool) -> PoisonError {

@@ -9,6 +9,10 @@ use crate::postgres::remedy::{POOLER, auth_remedy, server_remedy};
 use crate::postgres::replication::protocol::{ProtocolError, take_text};
 use crate::postgres::tls::TlsError;
 
+mod values;
+
+pub use values::StatementError;
+
 /// The categories of errors that walpost handles differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorKind {
@@ -103,7 +107,7 @@ pub fn kind_of(error: &tokio_postgres::Error) -> ErrorKind {
     ConnectionFailure::from_client(error).kind()
 }
 
-/// An ErrorResponse or NoticeResponse from the server.
+/// An ErrorResponse or NoticeResponse from the server, without the values that it has quoted from a row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerError {
     pub severity: String,
@@ -119,6 +123,7 @@ impl ServerError {
     /// Parses the body of the message. Missing or truncated fields are left empty.
     pub fn parse(mut body: &[u8]) -> ServerError {
         let mut error = ServerError::default();
+        let mut context = None;
         while let Some((&field, rest)) = body.split_first().filter(|(field, _)| **field != 0) {
             body = rest;
             let Ok(text) = take_text(&mut body) else { break };
@@ -130,10 +135,11 @@ impl ServerError {
                 b'D' => error.detail = Some(text),
                 b'H' => error.hint = Some(text),
                 b'R' => error.routine = Some(text),
+                b'W' => context = Some(text),
                 _ => {}
             }
         }
-        error
+        error.without_values(context.as_deref())
     }
 
     /// Returns whether a stream reports that the publication did not yet exist at the slot's position. That is an error
@@ -156,14 +162,15 @@ impl ServerError {
 
 impl From<&tokio_postgres::error::DbError> for ServerError {
     fn from(error: &tokio_postgres::error::DbError) -> Self {
-        ServerError {
+        let whole = ServerError {
             severity: error.severity().to_owned(),
             sqlstate: error.code().code().to_owned(),
             message: error.message().to_owned(),
             detail: error.detail().map(str::to_owned),
             hint: error.hint().map(str::to_owned),
             routine: error.routine().map(str::to_owned),
-        }
+        };
+        whole.without_values(error.where_())
     }
 }
 

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
 
-use super::{Client, ErrorKind, SqlError, Transaction, kind_of};
+use super::{Client, ErrorKind, SqlError, StatementError, Transaction, kind_of};
 use crate::config::TABLES_MAX;
 use crate::units::Lsn;
 
@@ -27,7 +27,7 @@ type QueryErrorCause = Box<dyn Error + Send + Sync>;
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
     #[error("could not {operation} {what}")]
-    Failed { operation: &'static str, what: String, source: SqlError },
+    Failed { operation: &'static str, what: String, source: StatementError },
     #[error("Postgres returned {what} in a form that this version of walpost cannot read")]
     Unreadable { what: String, source: QueryErrorCause },
     #[error("Postgres returned no row for {what}")]
@@ -35,11 +35,11 @@ pub enum QueryError {
     #[error("a statement took longer than {} s", TIMEOUT.as_secs())]
     TimedOut,
     #[error("there is no walpost.checkpoint in this database; run `walpost setup`")]
-    NotSetUp { source: SqlError },
+    NotSetUp { source: StatementError },
     #[error("the role may not {operation} walpost.checkpoint; run `{}` as the owner", super::grants_command())]
-    NotPermitted { operation: &'static str, source: SqlError },
+    NotPermitted { operation: &'static str, source: StatementError },
     #[error("the server is read-only, so walpost.checkpoint cannot be written")]
-    ReadOnly { source: SqlError },
+    ReadOnly { source: StatementError },
     #[error("schema walpost has version {found}, which a newer walpost created; use that version")]
     TooNew { found: i32 },
     #[error("schema walpost has no version, so it is incomplete or was not created by walpost; run `walpost setup`")]
@@ -58,17 +58,17 @@ pub enum QueryError {
 impl QueryError {
     /// Returns the SQLSTATE, if the server sent one.
     pub fn sqlstate(&self) -> Option<&str> {
-        Some(self.source()?.downcast_ref::<SqlError>()?.code()?.code())
+        Some(self.source()?.downcast_ref::<StatementError>()?.code()?.code())
     }
 
-    /// Returns the server's primary message. Unlike the detail, it quotes no row.
+    /// Returns the server's primary message, without the values that it has quoted.
     pub fn server_message(&self) -> Option<&str> {
-        Some(self.source()?.downcast_ref::<SqlError>()?.as_db_error()?.message())
+        self.source()?.downcast_ref::<StatementError>()?.server_message()
     }
 
     /// Classifies the failure. Returns `None` if neither the server nor the connection reported it.
     pub fn kind(&self) -> Option<ErrorKind> {
-        self.source()?.downcast_ref().map(kind_of)
+        Some(kind_of(self.source()?.downcast_ref::<StatementError>()?))
     }
 
     /// Returns whether the statement gave up waiting for a lock.
@@ -186,6 +186,7 @@ impl<'c> ErrorLabelingClient<'c, '_> {
     pub(crate) fn failed(self, source: SqlError) -> QueryError {
         self.client.forget();
         let operation = self.operation;
+        let source = StatementError::from(source);
         match source.code().filter(|_| self.on_checkpoint).map(|code| code.code()) {
             // These are `undefined_table` and `invalid_schema_name`.
             Some("42P01" | "3F000") => QueryError::NotSetUp { source },

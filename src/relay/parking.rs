@@ -25,7 +25,6 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use crate::kafka::Ticket;
-use crate::message::outbox::QuotedBytes;
 use crate::store::parked::ParkedSize;
 use crate::store::parked_queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues, StreamPosition};
 use crate::units::Lsn;
@@ -150,11 +149,7 @@ impl ParkingBuffer {
             if self.queues.defers(&scope.topic, StreamPosition::LAST) {
                 continue;
             }
-            tracing::info!(
-                topic = &*scope.topic,
-                key = %QuotedBytes(&scope.key),
-                "this key has no more parked messages and is no longer blocked"
-            );
+            tracing::info!(topic = &*scope.topic, "a key has no more parked messages and is no longer blocked");
         }
     }
 

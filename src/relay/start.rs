@@ -355,6 +355,7 @@ impl SessionStarter {
         let outbox = &self.outbox.clone();
         self.slot_facts = Some(inspection.slot.clone());
         check_settings(&inspection, outbox)?;
+        checks::check_messages(client, &inspection, outbox).await?;
         if let Some(problem) = inspection.misnamed_publication(client, outbox).await? {
             return Err(StartBlocked::Misconfigured(problem));
         }

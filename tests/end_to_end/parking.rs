@@ -1,6 +1,7 @@
 //! Messages that cannot be sent as they are.
 
 pub mod deferral;
+mod exposure;
 mod former_slots;
 mod isolation;
 mod queues;

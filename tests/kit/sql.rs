@@ -34,6 +34,11 @@ impl Sql {
     }
 
     #[track_caller]
+    /// Revokes `pg_logical_emit_message` from `PUBLIC`, as a relay with `messages.prefix` requires.
+    pub fn restrict_messages(&self) {
+        self.execute(include_str!("../../sql/124_emit_rights.sql"));
+    }
+
     pub fn connect(url: &str) -> Sql {
         Sql::try_connect(url).unwrap_or_else(|error| panic!("no connection to {url}: {}", explain(&error)))
     }

@@ -179,9 +179,16 @@ async fn new_days_are_as_closed_as_the_outbox_and_doctor_closes_the_others() {
                   AND has_table_privilege('pg_monitor', oid, 'SELECT') AND NOT has_table_privilege('pg_monitor', oid, 'INSERT') \
                   AND NOT has_table_privilege('public', oid, 'SELECT')";
     assert_eq!(outbox.list(closed, &[]).await, "7");
+    // Setup has closed the partition that was older than the outbox's protection.
+    let forced = "SELECT count(*) FROM pg_class WHERE relispartition AND relforcerowsecurity \
+                  AND NOT has_table_privilege('public', oid, 'SELECT, INSERT')";
+    assert_eq!(outbox.list(forced, &[]).await, "8");
+    let open = "SELECT 'GRANT INSERT ON ' || min(inhrelid)::regclass || ' TO PUBLIC; ALTER TABLE ' || min(inhrelid)::regclass \
+                || ' NO FORCE ROW LEVEL SECURITY' FROM pg_inherits WHERE inhparent = 'outbox_messages'::regclass";
+    outbox.sql(&outbox.one(open).await).await;
     let exposure = async || outbox.doctor(&outbox.settings).await.into_iter().find(|it| it.name == "table.exposure");
     outbox.sql(&exposure().await.expect("today's partition is open").remedy).await;
-    assert_eq!(outbox.list(closed, &[]).await, "8");
+    assert_eq!(outbox.list(forced, &[]).await, "8");
     assert_eq!(exposure().await, None);
     outbox.clean_up().await;
 }

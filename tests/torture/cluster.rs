@@ -122,6 +122,7 @@ impl TortureCluster {
         // The server streams the bulk transactions and the largest of the others.
         let postgres = postgres.conf("logical_decoding_work_mem = 512kB").start();
         let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+        fixture.sql().restrict_messages();
         fixture.sql().execute("create table bulk (n int)");
         let relay = |name| SupervisedRelay {
             name,

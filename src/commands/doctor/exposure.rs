@@ -1,32 +1,41 @@
-//! Checks that no role can bypass the outbox's privileges or row security through a partition or the scheduled table.
+//! Checks that no role can get around the outbox's privileges or row security, to read events or to publish them.
 
-use super::CheckResult;
-use crate::catalog::TableFacts;
+use super::{CheckResult, CheckSeverity};
+use crate::catalog::Inspection;
+use crate::catalog::exposure::{self, Grants};
 use crate::catalog::scheduled::ScheduledTable;
+use crate::config::Outbox;
 use crate::postgres::{Client, QueryError, query};
 
 const NAME: &str = "table.exposure";
 const WHY: &str = "a role can read events there that the outbox hides from it, or publish events of its own";
 
-pub(super) async fn of_partitions(client: &Client, outbox: &TableFacts) -> Result<Option<CheckResult>, QueryError> {
-    check(client, outbox, None, format!("partitions of {} are more open than that table", outbox.sql())).await
+pub(super) async fn checks(
+    client: &Client,
+    outbox: &Outbox,
+    database: &Inspection,
+) -> Result<Vec<CheckResult>, QueryError> {
+    let oids = exposure::outbox_oids(outbox, database.table());
+    let closing = exposure::closing_statements(client, &oids, Grants::All).await?;
+    let statements = Vec::from_iter(closing.into_iter().map(|closing| closing.sql));
+    let saw = "partitions or tables of the schema walpost are more open than their outbox".to_owned();
+    let mut checks = Vec::from_iter(warning(saw, &statements));
+    if let Some(problem) = exposure::open_messages(client, outbox, database.recorded.oid).await? {
+        let why = "`walpost run` will not start streaming";
+        checks.push(CheckResult::of(CheckSeverity::Fail, "rights.messages", why, problem));
+    }
+    Ok(checks)
 }
 
 pub(super) async fn of_scheduled(client: &Client, table: &ScheduledTable) -> Result<Option<CheckResult>, QueryError> {
-    check(client, &table.outbox, Some(table.oid), format!("{} is more open than its outbox", table.name)).await
+    let privileges = query::read(client, "the table's privileges");
+    let statements = privileges.all(statement!(exposure, of_scheduled_table), &[&table.outbox.oid, &table.oid]).await?;
+    Ok(warning(format!("{} is more open than its outbox", table.name), &statements))
 }
 
-async fn check(
-    client: &Client,
-    outbox: &TableFacts,
-    scheduled_oid: Option<u32>,
-    saw: String,
-) -> Result<Option<CheckResult>, QueryError> {
-    let privileges = query::read(client, "the table's privileges");
-    let statements: Vec<String> =
-        privileges.all(statement!(exposure, closing_statements), &[&outbox.oid, &scheduled_oid]).await?;
+fn warning(saw: String, statements: &[String]) -> Option<CheckResult> {
     if statements.is_empty() {
-        return Ok(None);
+        return None;
     }
-    Ok(Some(CheckResult::warn(NAME, saw, WHY, format!("{};", statements.join("; "))).with_sql_remedy()))
+    Some(CheckResult::warn(NAME, saw, WHY, format!("{};", statements.join("; "))).with_sql_remedy())
 }

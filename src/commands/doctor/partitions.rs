@@ -1,6 +1,6 @@
 //! Checks that the partitions of a table last, and that the relay's role can maintain those that are walpost's.
 
-use super::{CheckResult, CheckSeverity, exposure, ring};
+use super::{CheckResult, CheckSeverity, ring};
 use crate::catalog::TableFacts;
 use crate::catalog::setup_plan::day_routines::DayFunction;
 use crate::config::{Outbox, Table};
@@ -28,7 +28,6 @@ pub(super) async fn checks(
             }
             None => checks.extend(ring::check(session, table, facts).await),
         }
-        checks.extend(exposure::of_partitions(session, facts).await?);
     }
     Ok(checks)
 }

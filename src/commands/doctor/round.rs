@@ -238,6 +238,7 @@ impl Round<'_> {
         let Round { session, table, inspection, .. } = *self;
         if self.scope.covers_slot {
             self.checks.extend(partitions::checks(session, &table.outbox, inspection.table()).await?);
+            self.checks.extend(super::exposure::checks(session, &table.outbox, inspection).await?);
             self.checks.extend(list::checks(session, &table.outbox).await?);
             self.checks.extend(neighbors::checks(session, &table.outbox, inspection).await?);
         }

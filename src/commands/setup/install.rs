@@ -115,8 +115,7 @@ impl Setup<'_> {
                     OptionalObject::Emit => {
                         writeln!(
                             self.out,
-                            "-- Anyone who can connect can publish events, until a superuser runs \
-                             sql/124_emit_rights.sql."
+                            "-- A relay refuses to stream until a superuser has run sql/124_emit_rights.sql."
                         )?;
                     }
                     OptionalObject::PayloadLimit | OptionalObject::RejectUpdates | OptionalObject::Scheduled => {}
@@ -159,8 +158,8 @@ impl Setup<'_> {
                     )?,
                     Err(_) => writeln!(
                         out,
-                        "warning: this role may not revoke pg_logical_emit_message from PUBLIC, so anyone who can \
-                         connect to the database can publish events"
+                        "warning: this role may not revoke pg_logical_emit_message from PUBLIC, and a relay refuses to \
+                         stream while any role can publish events; `walpost doctor` shows the statements"
                     )?,
                 }
             }

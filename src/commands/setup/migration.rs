@@ -6,7 +6,7 @@ use std::io::Write;
 use super::print::comment;
 use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
 use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
-use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns};
+use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, exposure};
 use crate::config::{Outbox, Preset, Settings, Table};
 use crate::failure::Fallible;
 use crate::names::{TablePattern, quote_ident, quote_literal};
@@ -77,6 +77,9 @@ impl SetupArgs {
             let creation = format!("{}\n{}", step.sql, new_tables::note_statement(table, &name));
             step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
         }
+        let title = format!("no role reads events that {name} hides from it");
+        let closing = SetupStep::todo(SetupObjectKind::Piece, title, exposure::close_existing_tables(&name));
+        steps.push(closing);
         for object in self.single_step_objects().iter().filter(|_| table.listed.entry == 0) {
             let mut step = object.step(table, facts, &facts.table_name())?;
             if *object == OptionalObject::Record {

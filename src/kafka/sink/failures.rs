@@ -83,6 +83,9 @@ impl KafkaSink {
         {
             sentence = format!("{sentence}; max.message.bytes of the topic is {limit}");
         }
+        if let Some(detail) = &report.detail {
+            sentence = format!("{sentence}{}{detail}", crate::kafka::refusal::BROKER_SAYS);
+        }
         self.pending.undecided.insert(report.ticket);
         Delivery::Poison { ticket: Ticket(report.ticket), reason, sentence, record: Box::new(report.record.clone()) }
     }
@@ -92,8 +95,11 @@ impl KafkaSink {
         let cause = classify(report.code, true, report.detail.as_deref());
         match &mut self.mode {
             SinkPhase::Producing { .. } => {
-                let detail = report.detail.as_ref().map(|detail| format!(" ({detail})")).unwrap_or_default();
-                let text = format!("a record for the topic {:?} failed: {}{detail}", report.record.topic, report.code);
+                let mut text = format!("a record for the topic {:?} failed: {}", report.record.topic, report.code);
+                // The broker's other messages may quote the record.
+                if let (FailureCause::Transient, Some(detail)) = (cause, &report.detail) {
+                    text = format!("{text} ({detail})");
+                }
                 if matches!(cause, FailureCause::Poison(_)) && self.producers.survives_poison() {
                     // Nothing else is in flight, so this drain ends at once and keeps the producer.
                     self.begin_drain(text, true, now);

@@ -1,5 +1,5 @@
-//! Formats messages and rows for logs. The short form identifies a message. The full form is for `on_poison = "skip"`,
-//! where the log line is the only remaining copy of the row.
+//! Formats messages and rows. The short form identifies a message in the log and the status, and must never have its key,
+//! a header or its payload. The full form is for commands and for the log level `debug`.
 
 use std::fmt;
 
@@ -9,22 +9,21 @@ use super::{OutboxMessage, column_bytes};
 use crate::pgoutput::Row;
 use crate::printable::is_control;
 
-/// The number of characters of a key or topic that a log line shows.
+/// The number of characters of a value that a message shows.
 const SHOWN_CHARS: usize = 64;
 
 /// The number of bytes of each value that the full form includes, which keeps log lines bounded.
 const WHOLE_BYTES: usize = 64 * 1024;
 
 impl OutboxMessage {
-    /// Identifies the message for a log line, as in `message_id "42", aggregate_id "order-7", topic "orders"`.
+    /// Identifies the message for a log line, as in `message_id "42", topic "orders"`.
     pub fn describe(&self) -> String {
-        let key = self.aggregate_id.as_ref().map_or("NULL".to_owned(), |key| QuotedBytes(key).to_string());
         let route = match (&self.topic, &self.aggregate_type) {
             (Some(topic), _) => format!(", topic {}", QuotedBytes(topic)),
             (None, Some(kind)) => format!(", aggregate_type {}", QuotedBytes(kind)),
             (None, None) => String::new(),
         };
-        format!("message_id {}, aggregate_id {key}{route}", QuotedBytes(&self.message_id))
+        format!("message_id {}{route}", QuotedBytes(&self.message_id))
     }
 }
 

@@ -12,7 +12,7 @@ const CORRECT_VALUE: &str = "correct the value";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoisonError {
     pub reason: PoisonReason,
-    /// One sentence that names the column and says what to do.
+    /// One sentence that names the column and says what to do. It reaches the log and the status, so it quotes no value.
     pub sentence: String,
     /// The form of the sentence for a row that an UPDATE can correct, if it differs.
     sentence_for_table: Option<Box<str>>,

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use heck::{ToKebabCase as _, ToSnakeCase as _};
 
-use super::QuotedBytes;
 use super::expression::{Expression, ExpressionError, Filter, PathSql, PathStep, ValueSource};
 use super::filters::{base64, last_part};
 use super::json::member;
@@ -201,7 +200,7 @@ impl FieldReader {
         if self.is_bytea {
             let Some(bytes) = value.strip_prefix(b"\\x").and_then(|digits| hex::decode(digits).ok()) else {
                 let remedy = "the replication connection needs bytea_output = hex, which walpost requests";
-                return Err(format!("bytea column \"{column}\" is not hexadecimal: {}; {remedy}", QuotedBytes(&value)));
+                return Err(format!("bytea column \"{column}\" is not hexadecimal; {remedy}"));
             };
             value = bytes.into();
         }
@@ -211,7 +210,7 @@ impl FieldReader {
             value = member;
         }
         for filter in &self.filters {
-            let text = || str::from_utf8(&value).map_err(|_| format!("{name} is not UTF-8: {}", QuotedBytes(&value)));
+            let text = || str::from_utf8(&value).map_err(|_| format!("{name} is not UTF-8"));
             value = match filter {
                 Filter::Unquote => match member(&value, &[], false).map_err(invalid)? {
                     Some(unquoted) => unquoted,
@@ -221,9 +220,7 @@ impl FieldReader {
                 Filter::Lower => text()?.to_lowercase().into(),
                 Filter::Snake => text()?.to_snake_case().into(),
                 Filter::Kebab => text()?.to_kebab_case().into(),
-                Filter::Base64 => {
-                    base64(&value).ok_or_else(|| format!("{name} is not base64: {}", QuotedBytes(&value)))?
-                }
+                Filter::Base64 => base64(&value).ok_or_else(|| format!("{name} is not base64"))?,
             };
         }
         Ok(Some(value))

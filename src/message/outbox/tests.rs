@@ -373,13 +373,13 @@ fn text_that_looks_like_hex_stays_text() {
 #[test]
 fn a_message_is_described_in_one_short_line() {
     let relation = relation(&WALPOST);
-    let key = format!("line\nquote\"{}", "x".repeat(100));
-    let values: [(&str, &[u8]); 3] = [("id", b"7"), ("aggregate_id", key.as_bytes()), ("topic", b"orders")];
+    let id = format!("line\nquote\"{}", "x".repeat(100));
+    let values: [(&str, &[u8]); 3] = [("id", id.as_bytes()), ("aggregate_id", b"jane"), ("topic", b"orders")];
     let text = message(&relation, &values).unwrap().describe();
     let shown = format!("line\\nquote\\\"{}", "x".repeat(64 - 11));
-    assert_eq!(text, format!("message_id \"7\", aggregate_id \"{shown}…\" (111 bytes), topic \"orders\""));
+    assert_eq!(text, format!("message_id \"{shown}…\" (111 bytes), topic \"orders\""));
     let text = message(&relation, &[("id", b"7"), ("aggregate_type", b"a")]).unwrap().describe();
-    assert_eq!(text, "message_id \"7\", aggregate_id NULL, aggregate_type \"a\"");
+    assert_eq!(text, "message_id \"7\", aggregate_type \"a\"");
 }
 
 #[test]

@@ -102,7 +102,11 @@ pub(super) fn topic_name(
         Ok(text) => Ok(topics.intern(text)),
         Err(why) => {
             let is_from_row = message.topic.is_some() && binding.uses_row_topic;
-            let problem = format!("{} is not a valid topic name: {why}", QuotedBytes(name));
+            let problem = if is_from_row || is_named_by_types(binding, message, row) {
+                format!("{} is not a valid topic name: {why}", QuotedBytes(name))
+            } else {
+                format!("the result of {template} is not a valid topic name: {why}")
+            };
             if !is_from_row && let Some(column) = qualified_part(binding, row) {
                 let remedy = format!("write {{{column}|last}} in route.topic to use only the last part of that name");
                 return Err(PoisonError::new(PoisonReason::BadTopic, format!("{problem}; {remedy}")));
@@ -113,6 +117,15 @@ pub(super) fn topic_name(
             }))
         }
     }
+}
+
+/// Returns whether the template uses only the row's topic and types. Any other part, such as the key, must not be quoted.
+fn is_named_by_types(binding: &RelationRouting, message: &OutboxMessage, row: &Row) -> bool {
+    let types = [&message.topic, &message.aggregate_type, &message.event_type];
+    binding.topic.iter().all(|part| match part {
+        ResolvedTemplatePart::Field(reader) => reader.text(row).is_ok_and(|value| types.contains(&&value)),
+        ResolvedTemplatePart::Literal(_) | ResolvedTemplatePart::Absent(_) => true,
+    })
 }
 
 /// Returns a column of the template whose value is a qualified name, such as `App\Models\Order`, with a valid last part.

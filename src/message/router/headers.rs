@@ -65,7 +65,11 @@ pub(super) fn append(
         Some(b'[') => for_each_pair(json, push),
         _ => for_each_member(json, |name, value| push(&name, value)),
     };
-    parsed.map_err(|error| poison(format!("cannot be read as a JSON object of headers: {error}")))?;
+    // The parser's message quotes a value of the wrong type.
+    parsed.map_err(|error| match error.is_data() {
+        true => poison("cannot be read as a JSON object of headers: an element is not a name with a value".to_owned()),
+        false => poison(format!("cannot be read as a JSON object of headers: {error}")),
+    })?;
     refused.filter(|_| !column.is_guessed).map_or(Ok(()), Err)
 }
 
@@ -94,25 +98,24 @@ fn header_value(
     name: &str,
     value: &RawValue,
 ) -> Result<Option<Bytes>, PoisonError> {
-    let describe =
-        |problem: &str| format!("column \"{}\" has a field {}, {problem}", column.name, QuotedBytes(name.as_bytes()));
+    let describe = |problem: &str| format!("column \"{}\" has a field {problem}", column.name);
     let bad = |problem: &str| {
         PoisonError::invalid_value(PoisonReason::BadHeaders, |fix| format!("{}; {fix}", describe(problem)))
     };
     if reserved.iter().any(|reserved| **reserved == *name) {
-        let problem =
-            "which is the name of a header that walpost writes itself; rename walpost's header with headers.*";
-        return Err(PoisonError::new(PoisonReason::ReservedHeader, describe(problem)));
+        let problem = format!(
+            "{}, which is the name of a header that walpost writes itself; rename walpost's header with headers.*",
+            QuotedBytes(name.as_bytes())
+        );
+        return Err(PoisonError::new(PoisonReason::ReservedHeader, describe(&problem)));
     }
     // librdkafka takes header names as C strings.
     if name.contains('\0') {
-        return Err(bad("but a header name cannot contain U+0000"));
+        return Err(bad("whose name contains U+0000, which a header name cannot"));
     }
     // Half of a surrogate pair (\ud800) is valid JSON, but has no encoding.
     match value_bytes(json, value, false).map_err(|error| bad(&format!("whose text is not UTF-8 ({error})")))? {
-        Some(text) if column.is_base64 => {
-            base64(&text).map(Some).ok_or_else(|| bad(&format!("whose value is not base64: {}", QuotedBytes(&text))))
-        }
+        Some(text) if column.is_base64 => base64(&text).map(Some).ok_or_else(|| bad("whose value is not base64")),
         value => Ok(value),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::message::outbox::{EscapedText, QuotedBytes};
+use crate::message::outbox::QuotedBytes;
 
 /// A Kafka record that is ready to be produced.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,14 +22,11 @@ pub struct Record {
 }
 
 impl Record {
-    /// Identifies the record for a log line by its key, its topic and its first headers.
-    pub fn describe(&self) -> String {
-        let key = self.key.as_ref().map_or_else(|| "NULL".to_owned(), |key| QuotedBytes(key).to_string());
-        let headers = self.headers.iter().filter_map(|header| Some((&header.name, header.value.as_ref()?)));
-        let headers: Vec<String> =
-            headers.take(3).map(|(name, value)| format!("{} {}", EscapedText(name), QuotedBytes(value))).collect();
+    /// Identifies the record for a log line, without its key or its headers.
+    pub fn describe(&self, message_id: Option<&[u8]>) -> String {
+        let id = message_id.map(|id| format!("message_id {}, ", QuotedBytes(id))).unwrap_or_default();
         let bytes = self.value.as_ref().map_or(0, Bytes::len);
-        format!("key {key}, topic {:?}, {}, a payload of {bytes} bytes", &*self.topic, headers.join(", "))
+        format!("{id}topic {:?}, a payload of {bytes} bytes", &*self.topic)
     }
 
     /// Returns the value of the first header with this name.

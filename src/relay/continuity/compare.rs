@@ -7,7 +7,7 @@ use crate::config::{Converter, Partitioner, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::kafka::reading::sample::TopicSample;
-use crate::message::outbox::{EscapedText, QuotedBytes};
+use crate::message::outbox::EscapedText;
 use crate::message::router::partition::hash;
 use crate::message::router::{PositionToken, Record, plain_key};
 use crate::units::counted;
@@ -153,6 +153,23 @@ impl KeyForm<'_> {
     }
 }
 
+fn is_uuid(key: &[u8]) -> bool {
+    let plain = plain_key(key);
+    let text = plain.as_ref().map_or(key, |(_, text)| text.as_bytes());
+    text.split(|byte| *byte == b'-').map(<[u8]>::len).eq([8, 4, 4, 4, 12])
+}
+
+/// Describes a key without quoting it, because the finding reaches the log and the status.
+fn key_description(key: &[u8]) -> String {
+    let form = match KeyForm::of(key) {
+        KeyForm::Text => "text",
+        KeyForm::Binary => "binary data",
+        KeyForm::Json => "JSON",
+        KeyForm::JsonWithSchema(_) => "JSON with a schema",
+    };
+    if is_uuid(key) { format!("a UUID as {form}") } else { format!("{form} of {}", counted(key.len() as u64, "byte")) }
+}
+
 fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: MismatchSeverity) -> Option<TopicFinding> {
     let finding = |severity, reason, remedy: &str| {
         Some(TopicFinding {
@@ -163,29 +180,23 @@ fn key_encoding(topic: &str, keys: &[(u32, Vec<u8>)], own: &[u8], proven: Mismat
         })
     };
     let Some((_, example)) = keys.first() else {
-        let reason = format!(
-            "{topic}: the existing records have no key, but walpost's records have a key, such as {}",
-            QuotedBytes(own)
-        );
+        let reason = format!("{topic}: the existing records have no key, but walpost's records have one");
         return finding(
             MismatchSeverity::Differs,
             reason,
             "no action is needed unless a consumer depends on the missing key",
         );
     };
-    let shown = |key: &[u8]| match str::from_utf8(key) {
-        Ok(text) if text.len() < 200 && !text.contains(char::is_control) => text.to_owned(),
-        _ => QuotedBytes(key).to_string(),
-    };
-    let seen =
-        format!("{topic}: an existing key is {}, but walpost writes keys such as {}", shown(example), shown(own));
+    let seen = format!(
+        "{topic}: an existing key is {}, but a key of walpost is {}",
+        key_description(example),
+        key_description(own)
+    );
     let theirs = KeyForm::of(example);
     let ours = KeyForm::of(own);
     if keys.iter().any(|(_, key)| KeyForm::of(key) == ours) {
-        let is_uuid = |key: &[u8]| key.split(|byte| *byte == b'-').map(<[u8]>::len).eq([8, 4, 4, 4, 12]);
-        let shape = |key: &[u8]| is_uuid(plain_key(key).as_ref().map_or(key, |(_, text)| text.as_bytes()));
         let remedy = "check that columns.aggregate_id names the column that the earlier producer used";
-        return if keys.iter().all(|(_, key)| shape(key) != shape(own)) {
+        return if keys.iter().all(|(_, key)| is_uuid(key) != is_uuid(own)) {
             finding(MismatchSeverity::Differs, seen, remedy)
         } else {
             None

@@ -126,10 +126,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// Defers a new row behind the earlier ones of its topic.
     pub(super) fn defer_behind(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record) {
         if has_large_value(&record) {
-            return self.stop_full(&record.describe());
+            return self.stop_full(&self.describe(&record));
         }
         let Some(ticket) = self.reserve(row, position, kept_bytes(record.value.as_ref())) else {
-            return self.stop_full(&record.describe());
+            return self.stop_full(&self.describe(&record));
         };
         self.remember_row(ticket, row, mapping);
         self.window.kept.keep_source(ticket, row);

@@ -9,6 +9,7 @@ use crate::config::{OnPoison, OnRouteError};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
 use crate::kafka::admin::commands::AdminCommands;
+use crate::kafka::refusal::without_broker_text;
 use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, PoisonReason, row_json};
 use crate::message::router::Record;
 use crate::pgoutput::Row;
@@ -16,6 +17,9 @@ use crate::relay::condition::TOPIC_PATIENCE;
 use crate::relay::dead_letter;
 use crate::store::parked_queues::{ParkedLimits, ParkingCause, StreamPosition};
 use crate::store::receipts::UnsentReason;
+
+/// The target of the debug lines that have the contents of skipped messages.
+const SKIPPED: &str = "walpost::skipped";
 
 /// A row that cannot be converted to a record, with the reason.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +50,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
             OnPoison::Park if !self.parking.enabled => OnPoison::Stop,
             policy => policy,
         }
+    }
+
+    pub(super) fn describe(&self, record: &Record) -> String {
+        record.describe(self.router.message_id(record).as_deref())
     }
 
     pub(super) fn on_poison(
@@ -90,9 +98,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 tracing::error!(
                     reason,
                     token,
-                    row = row_json(row),
                     "skipped a row that cannot be published, because on_poison is \"skip\": {description}: {poison}"
                 );
+                tracing::debug!(target: SKIPPED, token, row = row_json(row), "the skipped row: {description}");
                 let identity = self.window.receipts.identity(row);
                 self.window.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
                 self.observer.skipped();
@@ -117,7 +125,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         if self.retries.on_refused(&mut self.window, ticket, reason, error) {
             return;
         }
-        let description = record.describe();
+        let description = self.describe(&record);
+        let cause = without_broker_text(error);
+        tracing::debug!("Kafka refuses a message: {description}: {error}");
         let message_id = self.router.message_id(&record);
         match self.policy() {
             OnPoison::Park => {
@@ -129,7 +139,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             OnPoison::DeadLetter if *record.topic != *self.outbox.dead_letter.topic => {
                 tracing::error!(
                     reason,
-                    "sent a message that Kafka refuses to the dead-letter topic: {description}: {error}"
+                    "sent a message that Kafka refuses to the dead-letter topic: {description}: {cause}"
                 );
                 self.observer.withdrawn(&record.topic);
                 self.observer.dead_lettered();
@@ -141,9 +151,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 tracing::error!(
                     reason,
                     topic = &*record.topic,
-                    record = record.to_json(),
-                    "skipped a message that Kafka refuses, because on_poison is \"skip\": {description}: {error}"
+                    "skipped a message that Kafka refuses, because on_poison is \"skip\": {description}: {cause}"
                 );
+                tracing::debug!(target: SKIPPED, record = record.to_json(), "the skipped message: {description}");
                 let identity = self.window.receipts.withdraw(ticket);
                 self.window.abandon(ticket);
                 self.window.receipts.record_unsent(message_id.as_deref(), identity, UnsentReason::Skipped);
@@ -166,7 +176,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     RowSource::Table(_) => "run this with WALPOST_ON_POISON=skip",
                 };
                 let remedy = format!("{fix} and {}, or {skip} to omit the message", self.mode.restart());
-                self.stop(Diagnosis::new(format!("Kafka refuses a message: {description}: {error}"), remedy));
+                self.stop(Diagnosis::new(format!("Kafka refuses a message: {description}: {cause}"), remedy));
             }
         }
     }

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher};
 use crate::config::OnRouteError;
 use crate::diagnosis::Diagnosis;
+use crate::kafka::refusal::without_broker_text;
 use crate::kafka::{BlockedTopic, Ticket};
 use crate::message::outbox::Mapping;
 use crate::message::router::Record;
@@ -39,7 +40,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 topic = message.topic.as_deref(),
                 message_id = message.message_id.as_deref(),
                 commit_lsn = %message.position.commit_lsn,
-                "parked a message that cannot be sent in its current form; {effect} (see walpost parked list): {error}"
+                "parked a message that cannot be sent in its current form; {effect} (see walpost parked list): {}",
+                without_broker_text(error)
             );
         }
         self.observer.parked(&message.state);
@@ -134,7 +136,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// Parks a new record whose key is blocked.
     pub(super) fn park_behind(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record) {
         let Some(ticket) = self.reserve(row, position, kept_bytes(record.value.as_ref())) else {
-            return self.stop_full(&record.describe());
+            return self.stop_full(&self.describe(&record));
         };
         self.remember_row(ticket, row, mapping);
         self.park_record(ticket, record, ParkingCause::Waiting);

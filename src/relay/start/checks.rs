@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::blocked::{StartBlocked, misconfigured};
-use crate::catalog::{Inspection, RelationKind, columns, slot};
+use crate::catalog::{Inspection, RelationKind, columns, exposure, slot};
 use crate::config::Outbox;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{QueryError, SqlSession};
@@ -27,6 +27,18 @@ pub(super) fn check_settings(inspection: &Inspection, outbox: &Outbox) -> Result
     // Rows in the WAL may have other columns, and are checked when they arrive.
     let remedy = "fix the setting that the reason names, and restart walpost; a setting may list several names";
     columns::mapped_columns(&only, table).map(drop).map_err(|error| misconfigured(error.text(), remedy))
+}
+
+/// Checks that not every role can publish logical messages.
+pub(super) async fn check_messages(
+    client: &SqlSession,
+    inspection: &Inspection,
+    outbox: &Outbox,
+) -> Result<(), StartBlocked> {
+    match exposure::open_messages(client, outbox, inspection.recorded.oid).await? {
+        Some(problem) => Err(StartBlocked::Misconfigured(problem)),
+        None => Ok(()),
+    }
 }
 
 /// Waits for the walsender of the relay's previous session to exit, so that it is not mistaken for another relay's.

@@ -182,7 +182,7 @@ async fn read(client: &Client, reference: &ValueReference) -> Result<Result<Byte
         Ok(Err(QueryError::Failed { source, .. }))
             if source.code().is_some_and(|code| !code.code().starts_with("57")) =>
         {
-            let error = source.as_db_error().map_or("", |server| server.message());
+            let error = source.server_message().unwrap_or_default();
             let remedy = format!(
                 "check that the table is unchanged. If the relay may not read it, run `{}` as the owner",
                 grants_command()

@@ -143,7 +143,7 @@ fn a_constraint_that_rejects_the_mark_fails_doctor_and_shows_no_payload() {
 }
 
 #[test]
-fn a_role_that_cannot_restrict_logical_messages_is_warned() {
+fn no_relay_streams_logical_messages_while_any_role_can_write_one() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "");
     let (name, (role, url)) = (outbox.name.clone(), outbox.role(&postgres));
@@ -154,6 +154,20 @@ fn a_role_that_cannot_restrict_logical_messages_is_warned() {
     let printed = outbox.run("setup --create-table --install emit").stdout;
     assert!(printed.contains("may not revoke") && !printed.contains("requires a grant"), "{printed}");
     assert!(outbox.sql.is_true(is_public));
+    assert!(outbox.refuses("run --until-caught-up", 78).contains("any role that can connect"));
+    let doctor = || outbox.walpost("doctor --json").output(seconds(60));
+    let check = doctor().check("rights.messages");
+    assert_eq!(check.outcome, "fail");
+    // A managed service has no superuser.
+    outbox.sql.execute(&format!("revoke connect on database {name} from public"));
+    outbox.run("run --until-caught-up");
+    outbox.sql.execute(&format!("create role analyst login; grant connect on database {name} to analyst"));
+    assert_eq!(doctor().check("rights.messages").outcome, "fail");
+    for statement in check.remedy.split('`').skip(1).step_by(2) {
+        outbox.sql.execute(&statement.replace("your_application", &role));
+    }
+    assert!(!doctor().stdout.contains("rights.messages"));
+    outbox.sql.execute(&check.remedy.split('`').nth(1).unwrap().replace("your_application", "public"));
 
     outbox.set("DATABASE_URL", &postgres.url_as("postgres", &name));
     let printed = outbox.run("setup --install emit").stdout;

@@ -79,6 +79,7 @@ fn rows_and_messages_of_a_rolled_back_savepoint_never_arrive() {
     for uses_messages in [false, true] {
         let postgres = postgres();
         let outbox = outbox(&postgres);
+        outbox.fixture.sql().restrict_messages();
         let relay = start(outbox.fixture.walpost("run").env("WALPOST_MESSAGES_PREFIX", "app"));
         let event = |number: u64| match uses_messages {
             false => outbox.row("k", [number]),

@@ -5,6 +5,7 @@ use kit::*;
 /// Publishes the rows 1 and 2 with `auto_recover = "always"`, and leaves the rows 3 and 4 behind a dropped slot.
 fn with_dropped_slot(postgres: &Postgres, settings: &[(&str, &str)]) -> ShortPayloadOutbox {
     let mut outbox = ShortPayloadOutbox::new(postgres, "");
+    outbox.sql.restrict_messages();
     settings.iter().for_each(|(name, value)| _ = outbox.set(name, value));
     outbox.set("AUTO_RECOVER", "always").run("setup");
     outbox.add("1 2");

@@ -25,7 +25,7 @@ fn recover_publishes_the_events_that_no_table_has_slow() {
         let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
         let write = if has_messages { emit } else { add_and_delete };
         if has_messages {
-            outbox.set("MESSAGES_PREFIX", "outbox");
+            outbox.set("MESSAGES_PREFIX", "outbox").sql.restrict_messages();
         }
         outbox.run(setup);
         write(&outbox, "1");
@@ -44,7 +44,7 @@ fn recover_publishes_the_events_that_no_table_has_slow() {
 fn a_recovery_skips_the_events_of_the_slot_that_were_published_after_the_checkpoint() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, TABLE);
-    outbox.set("MESSAGES_PREFIX", "outbox").run("setup");
+    outbox.set("MESSAGES_PREFIX", "outbox").run("setup --install emit");
     let relay = outbox.walpost("run").spawn();
     relay.wait_streaming();
     let blocker = postgres.sql(&outbox.name);

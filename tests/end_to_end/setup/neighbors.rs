@@ -15,7 +15,7 @@ fn a_backup_role_and_triggers_are_named() {
     );
     let said = outbox.set("AFTER_PUBLISH", "delete").run("setup").stdout;
     let warnings = said.split(": created").next().unwrap();
-    for part in ["but the schema walpost: nightly;", "triggers: copies_ddl", "foreign key attempts_event_fkey"] {
+    for part in ["but walpost's own tables: nightly;", "triggers: copies_ddl", "foreign key attempts_event_fkey"] {
         assert!(warnings.contains(part), "{part} in {said}");
     }
     let remedy = outbox.run("doctor --json").check("database.backups").remedy;

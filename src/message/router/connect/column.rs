@@ -9,7 +9,7 @@ use openssl::bn::BigNum;
 use super::data::{Schema, SchemaType, Value};
 use super::write;
 use crate::config::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TimeMode};
-use crate::message::outbox::{FieldReader, QuotedBytes};
+use crate::message::outbox::FieldReader;
 use crate::pgoutput::decoder::BYTEA_OID;
 use crate::pgoutput::{Row, oid};
 
@@ -263,7 +263,7 @@ impl TypedColumn {
     pub(crate) fn value<'a>(&self, text: Option<&'a [u8]>) -> Result<Value<'a>, String> {
         let Some(text) = text else { return Ok(Value::Null) };
         let value = str::from_utf8(text).ok().and_then(|text| self.column_type.value(text));
-        value.ok_or_else(|| format!("column \"{}\" has the value {}", self.name(), QuotedBytes(text)))
+        value.ok_or_else(|| format!("column \"{}\" has a value that Kafka Connect cannot represent", self.name()))
     }
 }
 
