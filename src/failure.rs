@@ -192,7 +192,8 @@ conversions! { error:
     StreamError => FailureKind::of_connection(error.kind()), with_remedy(error.remedy());
     SqlError => FailureKind::of_sqlstate(error.code().map(|code| code.code()));
     QueryError => match error {
-        QueryError::TooManyTables => FailureKind::Configuration,
+        QueryError::UnusableSchema { is_denied: true, .. } => FailureKind::NotPermitted,
+        QueryError::TooManyTables | QueryError::UnusableSchema { .. } => FailureKind::Configuration,
         _ => FailureKind::of_sqlstate(error.sqlstate()),
     };
     JoinError => match error {

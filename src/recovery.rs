@@ -40,7 +40,6 @@ use crate::status::Telemetry;
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::parked::ParkedStore;
-use crate::stored_state::Schema;
 use crate::table::reader::TableReader;
 
 pub(crate) mod automatic;
@@ -83,8 +82,6 @@ pub(crate) struct Recovery<'a> {
     connector: Connector,
     /// The session that holds the lock, and that writes the checkpoint and the parked messages.
     control: SqlSession,
-    /// A recovery reads this again after it has tried to complete the schema.
-    schema: Cell<Schema>,
     /// The session of `rewritten_history`, with its process id.
     searcher: OnceCell<(SqlSession, i32)>,
     cluster_id: Option<String>,
@@ -102,15 +99,13 @@ pub(crate) fn start_sink(settings: &Settings) -> Fallible<KafkaSink> {
 impl<'a> Recovery<'a> {
     pub(crate) async fn connect(outbox: &'a Outbox, kind: RecoveryKind<'a>) -> Fallible<Recovery<'a>> {
         let (connector, control) = connect::postgres(outbox, kind.application_name()).await?;
-        let schema = Schema::of(&control).await?;
-        let can_leave_gaps = outbox.kind().tables_can_change() && !kind.reads_all_rows() && schema.allows_gaps;
+        let can_leave_gaps = outbox.kind().tables_can_change() && !kind.reads_all_rows();
         Ok(Recovery {
             outbox,
             kind,
             telemetry: kind.relay(),
             connector,
             control,
-            schema: Cell::new(schema),
             searcher: OnceCell::new(),
             cluster_id: None,
             is_unfinished: Cell::new(false),
@@ -165,7 +160,7 @@ impl<'a> Recovery<'a> {
             TableReadingCommand::Recover
         });
         publisher.telemetry = self.telemetry;
-        publisher.defers_topics = self.kind.defers_topics() && self.schema.get().allows_gaps;
+        publisher.defers_topics = self.kind.defers_topics();
         // The initial check of the topics covered only some of the rows.
         publisher.topic_gate =
             self.is_first_backfill(plan).then(|| TopicGate::new(self.outbox.settings(), None, false));

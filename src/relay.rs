@@ -289,6 +289,7 @@ impl Relay {
             }
             StartBlocked::DecisionRequired(state, why) => self.recover(state, why).await?,
             StartBlocked::Misconfigured(why) => self.blocked(State::Starting, why, FailureKind::Configuration)?,
+            StartBlocked::NotPermitted(why) => self.blocked(State::Starting, why, FailureKind::NotPermitted)?,
             StartBlocked::Transient(kind, why) if self.until_caught_up => {
                 return Err(gave_up(FailureKind::of_relay_connection(kind), why));
             }

@@ -1,8 +1,8 @@
-//! What the schema `walpost` can store ([`Schema`]), and the encodings by which it holds state that has no column of its
+//! The check of the schema `walpost` ([`Schema`]), and the encodings by which it holds state that has no column of its
 //! own. `catalog` reads that state and `store` writes it, so this module precedes both.
 //! `docs/development/stored-state.md` describes each encoding.
 //!
-//! No released encoding may change, because other releases use the same rows during an upgrade and after a rollback.
+//! No released encoding may change, because two releases use the same rows during a rolling update.
 //! Some statements in `sql/statements/` spell an encoding themselves, and `tests` compares them with the values here.
 
 pub mod fingerprint;
@@ -16,4 +16,5 @@ pub(crate) mod released;
 #[cfg(test)]
 mod tests;
 
-pub use schema::{ReceiptAccess, Schema};
+pub use schema::Schema;
+pub(crate) use schema::{has_table, is_set_up};

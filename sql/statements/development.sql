@@ -1,8 +1,8 @@
 -- name: ordinary_slot
--- Returns a slot from which a relay outside development mode has streamed. The column notes may be missing.
+-- Returns a slot from which a relay outside development mode has streamed.
 SELECT slot_name FROM walpost.checkpoint c
 WHERE (kafka_cluster_id IS NOT NULL OR pending_lsn IS NOT NULL OR state = 'streaming')
-  AND to_jsonb(c) -> 'notes' ->> 'development' IS DISTINCT FROM 'true'
+  AND notes ->> 'development' IS DISTINCT FROM 'true'
 
 -- name: delete_parked
 -- $1 slot.

@@ -1,8 +1,6 @@
 -- name: read
--- If the schema of an earlier release lacks the column id_column, the name refers to the NULL on the left.
-SELECT stored.* FROM (SELECT NULL::int2 AS id_column) absent, LATERAL (
-    SELECT f.row_id AS first_id, id_column::int4 FROM walpost.first_rows f
-    WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid) stored
+SELECT f.row_id AS first_id, f.id_column::int4 FROM walpost.first_rows f
+WHERE f.outbox = outbox_name AND f.table_oid = outbox_oid
 
 -- name: contains
 -- A condition on a row of the outbox. It is not true if the interval has ended, or now refers to another column.

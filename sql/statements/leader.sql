@@ -1,9 +1,8 @@
 -- name: read
--- The relay that holds the slot, and the status that it has written. The row is read as JSON because the column may be
--- missing. The last word of the holder is its start time, which is left out of the name. $1 slot.
+-- The relay that holds the slot, and the status that it has written. The last word of the holder is its start time,
+-- which is left out of the name. $1 slot.
 SELECT (jsonb_build_object('name', regexp_replace(c.holder, ' [0-9]+$', ''))
-        || CASE WHEN to_jsonb(c) -> 'leader_status' ->> 'holder' = c.holder THEN to_jsonb(c) -> 'leader_status'
-            ELSE '{}' END)::text
+        || CASE WHEN c.leader_status ->> 'holder' = c.holder THEN c.leader_status ELSE '{}' END)::text
 FROM walpost.checkpoint c
 JOIN pg_replication_slots s ON s.slot_name = c.slot_name
 JOIN pg_stat_activity a ON a.pid = s.active_pid AND a.application_name = 'walpost'

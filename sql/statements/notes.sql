@@ -1,6 +1,6 @@
 -- name: read
--- The row is read as JSON because the column may be missing. $1 slot, $2 key.
-SELECT coalesce(to_jsonb(c) -> 'notes' -> $2::text, 'null')::text FROM walpost.checkpoint c WHERE slot_name = $1::text
+-- $1 slot, $2 key.
+SELECT coalesce(notes -> $2::text, 'null')::text FROM walpost.checkpoint WHERE slot_name = $1::text
 
 -- name: write
 -- $1 slot, $2 key, $3 the note.
@@ -19,10 +19,8 @@ WHERE set_config('synchronous_commit', 'off', true) IS NOT NULL
 ON CONFLICT (slot_name, table_oid) DO UPDATE SET last_row = excluded.last_row
 
 -- name: read_last_rows
--- $1 slot, $2 the tables' oids. Format 5 kept the rows in the checkpoint's notes.
-SELECT jsonb_agg(coalesce((SELECT last_row FROM walpost.last_rows WHERE slot_name = $1::text AND table_oid = given.oid),
-                          (SELECT notes -> ('last_row ' || given.oid) FROM walpost.checkpoint WHERE slot_name = $1::text))
-                 ORDER BY n)::text
+-- $1 slot, $2 the tables' oids.
+SELECT jsonb_agg((SELECT last_row FROM walpost.last_rows WHERE slot_name = $1::text AND table_oid = given.oid) ORDER BY n)::text
 FROM unnest($2::oid[]) WITH ORDINALITY given (oid, n)
 
 -- name: last_row_of_any_shard

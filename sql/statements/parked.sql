@@ -44,11 +44,12 @@ WITH record AS MATERIALIZED (
     INSERT INTO walpost.parked_messages (
         slot_name, system_identifier, epoch, commit_lsn, ordinal, message_id, topic, key, value, headers, row,
             value_bytes,
-        state, reason, error identity_column)
+        state, reason, error, row_identity)
     SELECT $1::text, $2::text, $3::int8, m.commit_lsn::pg_lsn, m.ordinal,
            coalesce(m.message_id, md5(concat_ws('|', m.row, m.key::text, m.value::text, m.headers))), m.topic, m.key,
                m.value, m.headers::json, m.row::json,
-           m.value_bytes, m.state, m.reason, m.error identity_value
+           m.value_bytes, m.state, m.reason, m.error,
+           m.row_identity::jsonb || jsonb_build_object('stored_by', pg_current_xact_id()::text)
     FROM asked m
     WHERE m.is_open
     ORDER BY m.place
@@ -244,28 +245,23 @@ WHERE slot_name = $1::text AND system_identifier = $2::text AND epoch < $3::int8
 
 -- name: contents
 -- Lists the parked messages, newest first, each with its message id, the digest of its record or of its columns, and its
--- identity. A large value that stayed in the outbox has no digest. $1 slots. If the table lacks the column
--- row_identity, the name refers to the NULL on the left. The first message of each queue also has its topic and key.
+-- identity. A large value that stayed in the outbox has no digest. $1 slots. The first message of each queue also has its
+-- topic and key.
 -- Unless $2 is null, only the messages with that topic are listed, from the position $3 on.
 WITH heads AS (
     SELECT DISTINCT ON (slot_name, topic, key) id FROM walpost.parked_messages WHERE slot_name = ANY ($1::text[])
     ORDER BY slot_name, topic, key, system_identifier = (SELECT system_identifier::text FROM pg_control_system()),
              commit_lsn, ordinal, id)
-SELECT parked.* FROM (SELECT NULL::jsonb AS row_identity) absent, LATERAL (
-    SELECT message_id,
-           CASE WHEN value IS NULL AND strpos(row::text, '"in_table"') > 0 THEN NULL
-                WHEN value IS NULL AND (json_typeof(row) = 'array' OR starts_with(row::text, '{"oid"'))
-                THEN sha256(sha256(convert_to(row::text, 'UTF8')))
-                ELSE sha256(sha256(convert_to(topic, 'UTF8')) || sha256(coalesce(key, '')) || sha256(coalesce(value, '')))
-           END,
-           coalesce(row_identity::text, 'null'),
-           CASE WHEN id IN (TABLE heads) THEN topic END, CASE WHEN id IN (TABLE heads) THEN key END,
-           missing_receipt
-    FROM walpost.parked_messages m
-    WHERE slot_name = ANY ($1::text[]) AND ($2::text IS NULL OR topic = $2::text AND commit_lsn >= $3::text::pg_lsn)
-    ORDER BY id DESC) parked
-
--- name: missing_receipt
--- An expression for the name by which a receipt refers to the message m. It is null if the message has a receipt.
-(SELECT name FROM concat_ws(' ', m.slot_name, m.commit_lsn, m.ordinal, m.message_id) name
- WHERE NOT EXISTS (SELECT FROM walpost.receipts WHERE stage = 'parked' AND parked_as = name OFFSET 0))
+SELECT message_id,
+       CASE WHEN value IS NULL AND strpos(row::text, '"in_table"') > 0 THEN NULL
+            WHEN value IS NULL AND (json_typeof(row) = 'array' OR starts_with(row::text, '{"oid"'))
+            THEN sha256(sha256(convert_to(row::text, 'UTF8')))
+            ELSE sha256(sha256(convert_to(topic, 'UTF8')) || sha256(coalesce(key, '')) || sha256(coalesce(value, '')))
+       END,
+       coalesce(row_identity::text, 'null'),
+       CASE WHEN id IN (TABLE heads) THEN topic END, CASE WHEN id IN (TABLE heads) THEN key END,
+       (SELECT name FROM concat_ws(' ', m.slot_name, m.commit_lsn, m.ordinal, m.message_id) name
+        WHERE NOT EXISTS (SELECT FROM walpost.receipts WHERE stage = 'parked' AND parked_as = name OFFSET 0))
+FROM walpost.parked_messages m
+WHERE slot_name = ANY ($1::text[]) AND ($2::text IS NULL OR topic = $2::text AND commit_lsn >= $3::text::pg_lsn)
+ORDER BY id DESC

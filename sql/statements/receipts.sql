@@ -1,7 +1,3 @@
--- name: may_alter
--- Returns whether the role may add columns to the tables of the schema walpost.
-SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'walpost.parked_messages'::regclass
-
 -- name: insert
 -- $1 outbox, $2 the table's oid, $3 key columns, $4 witness columns, $5 keys, $6 witnesses, $7 outlives_mark, $8
 -- outcome.
@@ -18,27 +14,24 @@ INSERT INTO walpost.receipts (outbox, table_oid, key_columns, witness_columns, s
 SELECT $1::text, $2::oid, $3::text[], $4::text[], 1, ARRAY[key], ARRAY[witness], $7::bool, parked_as, 'parked'
 FROM unnest($5::bytea[], $6::bytea[], $8::text[]) AS parked (key, witness, parked_as)
 
--- name: identity_value
--- An expression: the identity that is stored for a message. A row with the same key that is younger than this
--- transaction is another row.
-m.row_identity::jsonb || jsonb_build_object('stored_by', pg_current_xact_id()::text)
-
 -- name: insert_unsent
--- $1 outbox, $2 message ids, $3 their outcomes, $4 their identities.
-INSERT INTO walpost.unsent_messages (outbox, message_id, outcome identity_column)
-SELECT $1::text, m.message_id, m.outcome identity_value
+-- $1 outbox, $2 message ids, $3 their outcomes, $4 their identities. A row with the same key that is younger than the
+-- transaction `stored_by` is another row.
+INSERT INTO walpost.unsent_messages (outbox, message_id, outcome, row_identity)
+SELECT $1::text, m.message_id, m.outcome,
+       m.row_identity::jsonb || jsonb_build_object('stored_by', pg_current_xact_id()::text)
 FROM unnest($2::text[], $3::text[], $4::text[]) m (message_id, outcome, row_identity)
 
 -- name: resolve_parked
 -- Runs before parked messages are deleted, in the same transaction. $1 outbox, $2 their ids, $3 those that were
 -- discarded.
 WITH resolved AS (
-    SELECT message_id identity_column, concat_ws(' ', slot_name, commit_lsn, ordinal, message_id) AS parked_as,
+    SELECT message_id, row_identity, concat_ws(' ', slot_name, commit_lsn, ordinal, message_id) AS parked_as,
         id = ANY ($3::int8[]) AS is_discarded
     FROM walpost.parked_messages WHERE id = ANY ($2::int8[])
 ), unsent AS (
-    INSERT INTO walpost.unsent_messages (outbox, message_id, outcome identity_column)
-    SELECT $1::text, message_id, 'discarded' identity_column FROM resolved WHERE is_discarded
+    INSERT INTO walpost.unsent_messages (outbox, message_id, outcome, row_identity)
+    SELECT $1::text, message_id, 'discarded', row_identity FROM resolved WHERE is_discarded
 )
 UPDATE walpost.receipts
 SET stage = 'new', parked_as = NULL, written_at = now(),

@@ -64,19 +64,7 @@ SELECT jsonb_build_object(
           AND pg_has_role(r.oid, m.oid, 'MEMBER')),
     'table_schema_usage', (
         SELECT has_schema_privilege(r.oid, n.oid, 'USAGE') FROM pg_namespace n WHERE n.nspname = $1::text),
-    'table_select', (SELECT has_table_privilege(r.oid, c.oid, 'SELECT') FROM pg_class c WHERE c.oid = $2::oid),
-    'checkpoint_missing', (
-        SELECT (SELECT coalesce(jsonb_agg(wanted.privilege), '[]')
-                FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS wanted (privilege)
-                WHERE NOT has_table_privilege(r.oid, c.oid, wanted.privilege))
-        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-        WHERE n.nspname = 'walpost' AND c.relname = 'checkpoint'),
-    'parked_missing', (
-        SELECT (SELECT coalesce(jsonb_agg(wanted.privilege), '[]')
-                FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS wanted (privilege)
-                WHERE NOT has_table_privilege(r.oid, c.oid, wanted.privilege))
-        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-        WHERE n.nspname = 'walpost' AND c.relname = 'parked_messages')
+    'table_select', (SELECT has_table_privilege(r.oid, c.oid, 'SELECT') FROM pg_class c WHERE c.oid = $2::oid)
 )::text
 FROM pg_roles r
 WHERE r.rolname = current_user

@@ -72,25 +72,21 @@ WITH RECURSIVE heirs AS (
     UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid
 ), relatives AS MATERIALIZED (
     TABLE heirs UNION SELECT relid::oid FROM pg_partition_ancestors($5::oid) AS a (relid) WHERE relid <> $5::oid
-), outbox AS (SELECT $6::text AS name)
+)
 SELECT json_build_object(
-    'recorded', own.fingerprint, 'current', {fingerprint}, 'last', {last},
+    'recorded', own.fingerprint, 'current', {fingerprint},
+    'last', (SELECT json_build_array(members, fingerprint IS NOT DISTINCT FROM own.fingerprint) FROM walpost.table_lists
+             WHERE outbox = own.slot_name AND members IS NOT NULL),
     'members', (
         SELECT coalesce(json_agg(json_build_object(
             'oid', c.oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace), 'name', c.relname,
             'version', r.oid || '/' || r.xmin::text,
-            'is_relative', c.oid IN (TABLE relatives), 'was_served', c.oid = own.table_oid OR {was_served},
+            'is_relative', c.oid IN (TABLE relatives),
+            'was_served', c.oid = own.table_oid OR c.oid IN (SELECT table_oid FROM walpost.definitions WHERE outbox = $6::text),
             'is_behind_horizon', (age(r.xmin) NOT BETWEEN -100000000 AND age(own.horizon::xid)) IS TRUE)), '[]')
         FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid JOIN pg_class c ON c.oid = r.prrelid
         WHERE p.pubname = $1::text))::text
 FROM walpost.checkpoint own WHERE own.slot_name = $4::text
-
--- name: stored_members
-(SELECT json_build_array(members, fingerprint IS NOT DISTINCT FROM own.fingerprint) FROM walpost.table_lists
- WHERE outbox = own.slot_name AND members IS NOT NULL)
-
--- name: was_served
-c.oid IN (SELECT table_oid FROM walpost.definitions WHERE outbox = (SELECT name FROM outbox))
 
 -- name: last_members
 -- $1 slot.

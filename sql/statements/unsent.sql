@@ -4,13 +4,9 @@ SELECT message_id, row_identity FROM walpost.parked_messages
 -- name: unsent
 SELECT message_id, row_identity FROM walpost.unsent_messages WHERE outbox = outbox_name AND outcome is_like 'discarded'
 
--- name: none
-SELECT NULL::text AS message_id, NULL::jsonb AS row_identity WHERE false
-
 -- name: entries
--- A FROM list for some of the queries above. If the schema of an earlier release lacks the column row_identity, the name
--- refers to the NULL on the left.
-(SELECT NULL::jsonb AS row_identity) absent, LATERAL (queries) entry
+-- A FROM list for some of the queries above.
+(queries) entry
 
 -- name: has_key
 -- This statement and the next two are conditions on a row of the outbox. The planner expects few rows from unnest(), so

@@ -43,8 +43,6 @@ pub struct Inspection {
     /// assumed to be current.
     pub schema_version: Option<i32>,
     pub schema: Schema,
-    /// See [`CurrentState::lacks_added_tables`].
-    pub lacks_added_tables: bool,
     pub checkpoint: Option<Checkpoint>,
     /// The reason why `walpost.checkpoint` could not be read.
     pub checkpoint_error: Option<QueryError>,
@@ -84,8 +82,8 @@ impl Inspection {
         let schema = Schema::read(client).await?;
         // The checkpoint is shown as the next relay will update it.
         if let Some(checkpoint) = checkpoint.as_mut().filter(|it| it.fingerprint != fingerprint)
-            && let Some(change) =
-                members::harmless_change(client, version, schema, &table.outbox, &recorded, &[]).await?
+            && schema.is_set_up()
+            && let Some(change) = members::harmless_change(client, version, &table.outbox, &recorded, &[]).await?
         {
             (checkpoint.fingerprint, checkpoint.table_oid) = (change.current.as_str().into(), recorded.oid);
             fingerprint = change.current;
@@ -94,7 +92,8 @@ impl Inspection {
         let mut foreign_tables = Vec::new();
         if let Some(publication) = publication.as_mut().filter(|it| !it.other_tables.is_empty())
             && checkpoint.is_some()
-            && let Some(change) = members::compare(client, version, schema, &table.outbox, &recorded).await?
+            && schema.is_set_up()
+            && let Some(change) = members::compare(client, version, &table.outbox, &recorded).await?
         {
             let omitted = change.members.into_iter().filter(|it| it.is_foreign && !it.is_skipped);
             let omitted = Vec::from_iter(omitted.map(|it| RelationName { oid: 0, schema: it.schema, name: it.name }));
@@ -118,7 +117,6 @@ impl Inspection {
             // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
             identity: catalog::identity(client).await?,
             current_schema: catalog::current_schema(client).await?,
-            lacks_added_tables: checkpoint_error.is_none() && !schema.is_complete,
             table_name: name.clone(),
             version,
             lookup,
@@ -139,7 +137,8 @@ impl Inspection {
         outbox: &Outbox,
         ask_stream: bool,
     ) -> Result<(), QueryError> {
-        if self.checkpoint.is_none() && !self.is_forbidden() {
+        let is_forbidden = matches!(self.checkpoint_error, Some(QueryError::NotPermitted { .. }));
+        if self.checkpoint.is_none() && !is_forbidden {
             self.checkpoint = publication_age::implied_checkpoint(client, outbox, self, ask_stream).await?;
         }
         Ok(())
@@ -189,16 +188,6 @@ impl Inspection {
             && slot.confirmed_flush_lsn == Some(checkpoint.confirmed_lsn)
     }
 
-    /// Returns whether the role lacks the privilege to read the checkpoint.
-    pub fn is_forbidden(&self) -> bool {
-        matches!(self.checkpoint_error, Some(QueryError::NotPermitted { .. }))
-    }
-
-    /// Fails if the role lacks the privilege to read the checkpoint.
-    pub fn permitted(self) -> Result<Inspection, QueryError> {
-        if let Some(error @ QueryError::NotPermitted { .. }) = self.checkpoint_error { Err(error) } else { Ok(self) }
-    }
-
     /// Decides whether a new relay may stream from the slot, and from where.
     pub fn verdict(&self, settings: &Settings, kafka_cluster_id: Option<&str>) -> ResumeVerdict {
         history::judge(&self.slot_history(settings, kafka_cluster_id))
@@ -227,7 +216,7 @@ impl Inspection {
             publication: self.publication.as_ref(),
             slot: self.slot.as_ref(),
             schema_version: self.schema_version,
-            lacks_added_tables: self.lacks_added_tables,
+            lacks_added_tables: self.schema == Schema::Outdated,
             current_schema: &self.current_schema,
         }
     }

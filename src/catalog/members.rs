@@ -10,7 +10,6 @@ use crate::config::{Outbox, TABLES_MAX, TableList};
 use crate::names::TableName;
 use crate::postgres::query::{Json, Params};
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
 
 /// A table that is in the publication, or that the settings select.
 #[derive(Clone, Debug, Deserialize)]
@@ -110,10 +109,7 @@ pub(crate) struct Member {
 }
 
 /// Returns the members that the publication of a slot had when they were last stored.
-pub(crate) async fn stored(client: &Client, schema: Schema, slot: &str) -> Result<Vec<Member>, QueryError> {
-    if !schema.has_table_lists {
-        return Ok(Vec::new());
-    }
+pub(crate) async fn stored(client: &Client, slot: &str) -> Result<Vec<Member>, QueryError> {
     let members: Option<_> =
         query::read(client, "walpost.table_lists").json(statement!(table_list, last_members), &[&slot]).await?;
     Ok(members.unwrap_or_default())
@@ -124,8 +120,8 @@ pub(crate) async fn stored(client: &Client, schema: Schema, slot: &str) -> Resul
 pub(crate) struct MemberChange {
     pub recorded: StoredFingerprint,
     pub current: String,
-    /// The members that were stored last, and whether they belong to `recorded`. They do not if an earlier release or a
-    /// recovery has written it.
+    /// The members that were stored last, and whether they belong to `recorded`. They do not if a recovery has
+    /// written it.
     #[serde(default)]
     last: Option<(Vec<Member>, bool)>,
     /// The members that belong to `recorded`, if they are known.
@@ -143,18 +139,10 @@ pub(crate) struct MemberChange {
 pub(crate) async fn compare(
     client: &Client,
     version: u32,
-    schema: Schema,
     outbox: &Outbox,
     first: &TableFacts,
 ) -> Result<Option<MemberChange>, QueryError> {
-    let stores_members = schema.has_table_lists;
-    let last = if stores_members { statement!(table_list, stored_members) } else { "NULL" };
-    let stores_definitions = stores_members && schema.has_definitions;
-    let was_served = if stores_definitions { statement!(table_list, was_served) } else { "true" };
-    let statement = statement!(table_list, compare)
-        .replace("{last}", last)
-        .replace("{was_served}", was_served)
-        .replace("{fingerprint}", &fingerprint::expression(version));
+    let statement = statement!(table_list, compare).replace("{fingerprint}", &fingerprint::expression(version));
     let params: Params<'_> = &[
         &outbox.postgres.publication,
         &first.schema,
@@ -164,7 +152,7 @@ pub(crate) async fn compare(
         &outbox.postgres.outbox_name(),
     ];
     let change: Option<MemberChange> = query::checkpoint(client, "read").json(&statement, params).await?;
-    Ok(change.map(|change| change.completed(outbox, first, stores_members)))
+    Ok(change.map(|change| change.completed(outbox, first)))
 }
 
 /// Returns the result of [`compare`], or `None` if rows may be missing from the stream.
@@ -174,12 +162,11 @@ pub(crate) async fn compare(
 pub(crate) async fn harmless_change(
     client: &Client,
     version: u32,
-    schema: Schema,
     outbox: &Outbox,
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<Option<MemberChange>, QueryError> {
-    let Some(mut change) = compare(client, version, schema, outbox, first).await? else { return Ok(None) };
+    let Some(mut change) = compare(client, version, outbox, first).await? else { return Ok(None) };
     change.members.iter_mut().filter(|it| joining.contains(&it.oid)).for_each(|it| it.is_skipped = false);
     if change.recorded == change.current {
         return Ok(Some(change));
@@ -208,12 +195,12 @@ fn is_named(list: &TableList, member: &Member) -> bool {
 
 impl MemberChange {
     /// Derives the fields that the statement does not return.
-    fn completed(mut self, outbox: &Outbox, first: &TableFacts, stores_members: bool) -> MemberChange {
+    fn completed(mut self, outbox: &Outbox, first: &TableFacts) -> MemberChange {
         let last = self.last.take();
         self.is_stored = matches!(last, Some((_, true)));
         self.stored = match &last {
             Some((members, true)) => Some(members.clone()),
-            _ => self.members_before_others().filter(|_| stores_members),
+            _ => self.members_before_others(),
         };
         let previous = last.as_ref().map(|(members, _)| members).or(self.stored.as_ref());
         let were_skipped: Option<HashMap<u32, bool>> =

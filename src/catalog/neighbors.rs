@@ -5,6 +5,7 @@ use super::{Inspection, TableFacts};
 use crate::config::{AfterPublish, Outbox, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Client, QueryError, query};
+use crate::stored_state::Schema;
 
 const WHAT: &str = "the other users of the database";
 
@@ -88,7 +89,7 @@ async fn of_schema(
     database: &Inspection,
     relay_role: Option<&str>,
 ) -> Result<Vec<SideEffect>, QueryError> {
-    let is_changing = database.schema_version.is_none() && !database.is_forbidden() || database.lacks_added_tables;
+    let is_changing = matches!(database.schema, Schema::Missing | Schema::Outdated);
     let lacks_outbox = database.table().is_none() && outbox.kind().requires_its_table();
     let catalog = query::read(client, WHAT);
     let mut effects = Vec::new();

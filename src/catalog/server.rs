@@ -169,10 +169,6 @@ pub struct RoleFacts {
     pub replication_member: bool,
     pub table_schema_usage: Option<bool>,
     pub table_select: Option<bool>,
-    /// The missing privileges on `walpost.checkpoint`.
-    pub checkpoint_missing: Option<Vec<String>>,
-    /// The missing privileges on `walpost.parked_messages`.
-    pub parked_missing: Option<Vec<String>>,
 }
 
 /// Reads the role's attributes and privileges.

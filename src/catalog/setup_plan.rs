@@ -98,7 +98,7 @@ pub struct CurrentState<'a> {
     pub slot: Option<&'a SlotFacts>,
     /// The version of the schema `walpost`.
     pub schema_version: Option<i32>,
-    /// Whether an earlier release created the schema, so that it lacks what [`schema_completion`] adds.
+    /// Whether an earlier release created the schema, so that it lacks what [`schema_upgrade`] adds.
     pub lacks_added_tables: bool,
     /// The schema in which a table with an unqualified name is created.
     pub current_schema: &'a str,
@@ -217,16 +217,8 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
             SetupStep::done(SetupObjectKind::Schema, title)
         }
-        // The statements only add objects, so those of an older version remain unchanged.
-        _ => {
-            let schema = without_comments(include_str!("../../sql/002_schema.sql"));
-            let added = if present.schema_version.is_some() { schema_completion() } else { added_tables() };
-            SetupStep::todo(
-                SetupObjectKind::Schema,
-                title,
-                format!("{schema}\n{added}\n{}", exposure::close_new_schema()),
-            )
-        }
+        Some(_) => SetupStep { title, ..schema_upgrade() },
+        None => SetupStep::todo(SetupObjectKind::Schema, title, schema_creation("")),
     });
     if !wanted.without_table {
         publication_steps(wanted, present, &table, &mut steps, &mut notes);
@@ -417,10 +409,17 @@ fn replication_note(role: &str) -> String {
     )
 }
 
-/// Returns the SQL that gives a schema of an earlier release the added tables, and its roles the privileges on them.
-pub fn schema_completion() -> String {
+/// Returns the statements that create the missing tables and columns of the schema `walpost`, with these `privileges`.
+fn schema_creation(privileges: &str) -> String {
+    let schema = without_comments(include_str!("../../sql/002_schema.sql"));
+    format!("{schema}\n{}{privileges}\n{}", added_tables(), exposure::close_new_schema())
+}
+
+/// Returns the step that completes a schema of an earlier release, and gives its roles the privileges on the new tables.
+pub fn schema_upgrade() -> SetupStep {
     let privileges = without_comments(include_str!("../../sql/009_receipts_privileges.sql"));
-    format!("{}\n{privileges}", added_tables())
+    let title = "new tables and columns of schema walpost".to_owned();
+    SetupStep::todo(SetupObjectKind::Schema, title, schema_creation(&format!("\n{privileges}")))
 }
 
 /// Returns the table's entry in a publication, with a column list if one is given and the server supports it.

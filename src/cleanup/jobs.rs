@@ -12,7 +12,6 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
 use crate::postgres::SqlSession;
 use crate::status::{ProcessStatus, WarningKind};
-use crate::store::receipts::ReceiptAccess;
 use crate::store::{definition, parked};
 use crate::table::cleanup::{Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonEvidence, InspectedOutbox};
@@ -152,9 +151,8 @@ impl AfterPublishJob {
         let mut has_marked = changed > 0;
         if evidence.covers.is_some() {
             self.count_parked(session).await?;
-            let gets_receipts = outbox.receipts == ReceiptAccess::Writable;
             let started = Instant::now();
-            if self.sweeps.is_due(evidence.progress, gets_receipts, started) || is_last && self.sweeps.owes_id() {
+            if self.sweeps.is_due(evidence.progress, started) || is_last && self.sweeps.owes_id() {
                 let sweep = context.sweep(cleaner, &evidence, self.sweeps.begins_after()).await?;
                 has_marked = true;
                 if cleaner.mode != CleanupMode::Mark {
@@ -188,7 +186,7 @@ impl AfterPublishJob {
     async fn start_over(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> Fallible {
         let JobContext { session, outbox, .. } = *context;
         let mut job = AfterPublishJob { columns: outbox.table.columns.clone(), ..AfterPublishJob::default() };
-        if outbox.receipts == ReceiptAccess::Writable && outbox.scope.first_id.is_some() {
+        if outbox.scope.first_id.is_some() {
             let last_id = cleaner.last_id(session).await?.unwrap_or(i64::MIN);
             let mut stored_id = None;
             if self.columns.is_empty() {

@@ -88,10 +88,9 @@ impl SweepTracker {
         }
     }
 
-    pub(crate) fn is_due(&self, horizon: u64, gets_receipts: bool, now: Instant) -> bool {
+    pub(crate) fn is_due(&self, horizon: u64, now: Instant) -> bool {
         let is_owed = self.sweeps_until.is_some_and(|until| self.swept_to < until) && horizon > self.swept_to;
-        // Without receipts, only a sweep finds a new row, or the row of a resolved message.
-        (is_owed || !gets_receipts) && self.sweep_at.is_none_or(|at| at <= now)
+        is_owed && self.sweep_at.is_none_or(|at| at <= now)
     }
 
     /// Returns whether the next process would have to repeat these sweeps.
@@ -154,21 +153,20 @@ mod tests {
     fn sweeps_follow_the_horizon_until_it_has_passed_the_start() {
         let (mut tracker, now) = (begun(0), Instant::now());
         let later = now + SWEEP_PAUSE.0;
-        assert!(tracker.is_due(90, true, now));
+        assert!(tracker.is_due(90, now));
         assert_eq!(tracker.on_swept(&confirmed_to(40), 90, now..now), None);
-        assert!(!tracker.is_due(100, true, now), "the pause lasts");
-        assert!(!tracker.is_due(90, true, later), "the horizon has not moved");
-        assert!(tracker.is_due(100, true, later));
+        assert!(!tracker.is_due(100, now), "the pause lasts");
+        assert!(!tracker.is_due(90, later), "the horizon has not moved");
+        assert!(tracker.is_due(100, later));
         assert_eq!(tracker.on_swept(&confirmed_to(45), 100, now..now), Some(50));
-        assert!(!tracker.is_due(200, true, later) && !tracker.owes_id());
-        assert!(tracker.is_due(100, false, later), "without receipts, the sweeps never end");
+        assert!(!tracker.is_due(200, later) && !tracker.owes_id());
     }
 
     #[test]
     fn a_locked_row_is_swept_again() {
         let (mut tracker, now) = (begun(0), Instant::now());
         assert_eq!(tracker.on_swept(&CleanupScan { has_skipped: true, ..confirmed_to(50) }, 100, now..now), None);
-        assert!(tracker.is_due(100, true, now + SWEEP_PAUSE.0));
+        assert!(tracker.is_due(100, now + SWEEP_PAUSE.0));
     }
 
     #[test]
@@ -178,9 +176,9 @@ mod tests {
         assert_eq!(tracker.on_swept(&CleanupScan { has_unsent: true, ..confirmed_to(50) }, 100, now..now), None);
         assert_eq!(tracker.last_parked_id(), Some(7));
         tracker.on_parked_counted(1);
-        assert!(!tracker.is_due(100, true, later));
+        assert!(!tracker.is_due(100, later));
         tracker.on_parked_counted(0);
-        assert!(tracker.is_due(100, true, later));
+        assert!(tracker.is_due(100, later));
         assert_eq!(tracker.on_swept(&confirmed_to(50), 100, later..later), Some(50));
     }
 

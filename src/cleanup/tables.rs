@@ -17,7 +17,6 @@ use crate::failure::{Failure, Fallible};
 use crate::postgres::SqlSession;
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
-use crate::stored_state::{ReceiptAccess, Schema};
 use crate::table::cleanup::CleanupMode;
 use crate::table::receipts;
 
@@ -189,7 +188,7 @@ impl ScheduledTables {
                 in_turn.push(*oid);
             }
         }
-        if !watched.is_empty() && Schema::of(session).await?.receipts == ReceiptAccess::Writable {
+        if !watched.is_empty() {
             due.extend(receipts::pending(session, self.outbox.postgres.outbox_name(), &watched).await?);
         }
         if self.turn.0 == 0 && in_turn.len() >= MANY {

@@ -20,7 +20,6 @@ use crate::postgres::{QueryError, SqlSession, grants_command};
 use crate::relay::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 use crate::store::definition;
-use crate::store::receipts::ReceiptAccess;
 use crate::table::cleanup::{self, Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonUnavailable, InspectedOutbox};
 use crate::table::{days, receipts, ring};
@@ -316,7 +315,7 @@ impl TableWorker {
             at,
         };
         for mode in modes {
-            let cleaner = outbox::usable_cleaner(session, &self.table, mode).await?;
+            let cleaner = outbox::cleaner(session, &self.table, mode).await?;
             match mode {
                 _ if mode.is_immediate() => table.after_publish = Some(cleaner),
                 CleanupMode::Delete { older_than } if cleaner.outbox.table.is_ring => {
@@ -335,5 +334,5 @@ fn with_grant_remedy(error: Failure) -> Failure {
 }
 
 fn has_receipts(outbox: &InspectedOutbox) -> bool {
-    outbox.scope.not_plain.is_some() && outbox.receipts == ReceiptAccess::Writable
+    outbox.scope.not_plain.is_some()
 }

@@ -13,6 +13,7 @@ use crate::names::shell_word;
 use crate::operations::connect;
 use crate::postgres::query;
 use crate::printable;
+use crate::stored_state::Schema;
 use crate::table::criteria::RowIds;
 
 mod database;
@@ -51,6 +52,7 @@ impl FindArgs {
             return Err(Failure::new(FailureKind::Usage, "no events are selected", remedy));
         }
         let (_, session) = connect::postgres(settings, "walpost find").await?;
+        Schema::read(&session).await?.require_set_up()?;
         query::to(&session, "set", "the timeouts").batch(LIMITS).await?;
         let consequence = "the command may look in the wrong place";
         let outbox = relay_settings::follow(&session, settings, consequence, self.json, console).await?;

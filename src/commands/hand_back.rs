@@ -28,8 +28,9 @@ use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
 use crate::status::Telemetry;
 use crate::store::checkpoint::{self, HoldingCommand, LastHolderState};
-use crate::store::receipts::{self, BATCH_ROWS};
+use crate::store::receipts::BATCH_ROWS;
 use crate::store::shard_layout::{self, ShardState};
+use crate::stored_state::Schema;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::evidence::HorizonEvidence;
 use crate::table::reader::TableReader;
@@ -54,6 +55,7 @@ pub struct HandBackArgs {
 impl HandBackArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let session = Connector::new(&settings.postgres)?.sql(APPLICATION_NAME).await?;
+        Schema::read(&session).await?.require_usable()?;
         let consequence = "rows would be marked or deleted although the relay's records are not in Kafka";
         let outbox = &relay_settings::follow(&session, settings, consequence, false, console).await?;
         if !outbox.differences_from_relay().is_empty() {
@@ -63,7 +65,7 @@ impl HandBackArgs {
         let relayed = only_shard(&session, outbox).await?;
         let slot = &relayed.postgres.slot;
         let publication = &relayed.postgres.publication;
-        let database = inspect(&session, &relayed).await?.permitted()?;
+        let database = inspect(&session, &relayed).await?;
         if teardown::is_done(&session, &database, slot).await? {
             return refuse(
                 format!(
@@ -111,7 +113,6 @@ impl HandBackArgs {
             );
         }
         let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
-        receipts::create_if_missing(session, outbox).await?;
         let mut cleaner = polling_relay::cleaner(session, &only).await?;
         let deletes = cleaner.mode != CleanupMode::Mark;
         let (cleaned, remaining) = if deletes { ("deleted", "rows") } else { ("marked", "unmarked rows") };

@@ -13,12 +13,13 @@ use crate::config::{Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::EscapedText;
 use crate::operations::{connect, shards};
-use crate::postgres::{QueryError, SqlSession};
+use crate::postgres::SqlSession;
 use crate::store::parked::left_behind::{self, FormerSlot};
 use crate::store::parked::outcomes::OutcomeWatch;
 use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary, RemainingMessage};
 use crate::store::shards::is_slot_of;
 use crate::store::{definition, stranger_tables};
+use crate::stored_state::Schema;
 use crate::units::{counted, human_bytes};
 
 mod correction;
@@ -88,6 +89,13 @@ pub struct ParkedSelection {
 impl ParkedCommand {
     pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(settings, "walpost parked").await?;
+        let schema = Schema::read(&session).await?;
+        let only_reads = matches!(self, ParkedCommand::List { .. } | ParkedCommand::Show { .. });
+        if only_reads {
+            schema.require_set_up()?
+        } else {
+            schema.require_usable()?
+        }
         let slots = &shards::with_parked_messages(&session, &Outbox::declared(settings)).await?;
         for FormerSlot { slot, messages } in left_behind::all(&session).await? {
             if is_slot_of(&settings.postgres.slot, &slot) {
@@ -144,7 +152,7 @@ pub(super) fn describe_former(slot: &str, messages: u64) -> String {
 
 async fn find(session: &SqlSession, slots: &[String], id: i64) -> Fallible<ParkedDetails> {
     let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
-    let details = parked::show(session, slots, id).await.map_err(missing)?;
+    let details = parked::show(session, slots, id).await?;
     details.ok_or(Failure::new(FailureKind::CheckFailed, reason, "see `walpost parked list`"))
 }
 
@@ -165,7 +173,7 @@ async fn with_queues_of_stranger_tables(
     if which.all {
         return Ok(which);
     }
-    let declared = stranger_tables::list(session, &Outbox::declared(settings)).await.map_err(missing)?;
+    let declared = stranger_tables::list(session, &Outbox::declared(settings)).await?;
     for gap in Vec::from_iter(declared.into_iter().filter(|gap| which.ids.contains(&gap.id))) {
         let outbox = definition::apply(session, settings).await?;
         if stranger_tables::is_stranger(&gap, &outbox) {
@@ -181,14 +189,6 @@ async fn with_queues_of_stranger_tables(
 /// Joins the names of the slots. A sharded outbox has more than one.
 fn named(slots: &[String]) -> String {
     slots.join(", ")
-}
-
-fn missing(error: QueryError) -> Failure {
-    let reason = "no messages can be parked, because there is no table walpost.parked_messages";
-    match error.sqlstate() {
-        Some("42P01" | "3F000") => Failure::new(FailureKind::Configuration, reason, "run `walpost setup` to create it"),
-        _ => error.into(),
-    }
 }
 
 fn show(details: ParkedDetails, as_json: bool, out: &mut dyn Write) -> Fallible {
@@ -239,9 +239,8 @@ async fn resolve(
     as_json: bool,
     out: &mut dyn Write,
 ) -> Fallible {
-    // An earlier release's schema lacks the table that this reads.
-    let watch = OutcomeWatch::begin(session, slots, &which.ids, which.all).await.ok();
-    let changed = parked::wish(session, slots, resolution, &which.ids, which.all).await.map_err(missing)?;
+    let watch = OutcomeWatch::begin(session, slots, &which.ids, which.all).await?;
+    let changed = parked::wish(session, slots, resolution, &which.ids, which.all).await?;
     if as_json {
         writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": resolution, "ids": changed }))?;
     } else if changed.is_empty() {
@@ -250,11 +249,7 @@ async fn resolve(
         let left = wait_for_relay(session, &changed).await?;
         let remaining: HashSet<i64> = left.iter().map(|message| message.id).collect();
         let gone = Vec::from_iter(changed.into_iter().filter(|id| !remaining.contains(id)));
-        let discarded = match watch {
-            Some(watch) => watch.discarded(session, settings.postgres.outbox_name(), &gone).await?,
-            None if resolution == "discard" => gone.len() as u64,
-            None => 0,
-        };
+        let discarded = watch.discarded(session, settings.postgres.outbox_name(), &gone).await?;
         print_gone(resolution, gone.len() as u64 - discarded, discarded, out)?;
         print_remaining(&left, out)?;
     }

@@ -18,6 +18,7 @@ use crate::relay::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, ti
 use crate::status::json_text;
 use crate::store::definition;
 use crate::store::failovers::{self, PhantomCount};
+use crate::stored_state::Schema;
 use crate::units::{Lsn, counted, human_bytes};
 
 /// The memory for the records of one failover, and the overhead of each.
@@ -68,6 +69,7 @@ struct Phantom {
 impl PhantomsArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let (connector, client) = connect::postgres(settings, APPLICATION_NAME).await?;
+        Schema::read(&client).await?.require_set_up()?;
         let outbox = Arc::new(definition::apply(&client, settings).await?);
         let history = failovers::read(&client, outbox.postgres.outbox_name()).await?;
         let Some(failovers) = &history.failovers else {

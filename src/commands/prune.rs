@@ -14,6 +14,7 @@ use crate::config::{Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
 use crate::postgres::{Connector, SqlSession};
+use crate::stored_state::Schema;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::{RowCriteria, TimeBound};
@@ -58,6 +59,12 @@ impl PruneArgs {
             return Err(no_age());
         }
         let session = &Connector::new(&settings.postgres)?.sql("walpost prune").await?;
+        let schema = Schema::read(session).await?;
+        if self.dry_run {
+            schema.require_set_up()?
+        } else {
+            schema.require_usable()?
+        }
         let consequence = "other rows may be due than under the relay's settings";
         let outbox = &relay_settings::follow(session, settings, consequence, self.json, console).await?;
         for dropped in

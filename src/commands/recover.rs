@@ -14,6 +14,7 @@ use crate::recovery::{
 };
 use crate::relay::shutdown::Shutdown;
 use crate::store::checkpoint::HoldingCommand;
+use crate::stored_state::Schema;
 use crate::table::added_entries::{self, Acceptor};
 
 mod gaps;
@@ -123,6 +124,7 @@ impl RecoveryCommand {
     /// Recovers each shard in turn, until one fails.
     async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let (_, session) = connect::postgres(settings, APPLICATION_NAME).await?;
+        Schema::read(&session).await?.require_usable()?;
         let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, self.json, console).await?;
         if !self.dry_run {
             added_entries::accept_unless_streaming(&session, session.server_version(), outbox, Acceptor::Command)

@@ -19,6 +19,7 @@ use crate::operations::{connect, outbox};
 use crate::printable;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::RowCounts;
+use crate::stored_state::Schema;
 use crate::table::replay::SkippedRowCounts;
 use crate::units::counted;
 
@@ -81,6 +82,7 @@ impl ReplayArgs {
 async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
     let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
     let (connector, session) = connect::postgres(settings, APPLICATION_NAME).await?;
+    Schema::read(&session).await?.require_usable()?;
     let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, args.json, out).await?;
     outbox::require_id_header(outbox)?;
     let criteria = args.selection.criteria(&session).await?;

@@ -14,7 +14,7 @@ use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::operations::connect;
 use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
-use crate::postgres::{Client, grants_command};
+use crate::postgres::Client;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::interval;
 use crate::store::pre_slot_rows::SlotCreationSnapshot;
@@ -37,6 +37,7 @@ mod reshard;
 mod scheduled;
 mod slot;
 mod tables;
+mod upgrade;
 
 use gap::GapDecision;
 pub use install::OptionalObject;
@@ -317,12 +318,9 @@ impl Setup<'_> {
             }
             return Err(gap::decision_required(diagnosis));
         }
-        let has_schema = created?;
-        if let Some(take_over) = self.args.takes_over.as_ref().filter(|_| has_schema) {
-            let remedy =
-                format!("run `{}` as the owner of the schema walpost, and then this command", grants_command());
-            let saved = take_over.save(self.client, &outbox.postgres.slot).await;
-            saved.map_err(|error| Failure::from(error).with_remedy(remedy))?;
+        created?;
+        if let Some(take_over) = &self.args.takes_over {
+            take_over.save(self.client, &outbox.postgres.slot).await?;
         }
         self.add_tables(outbox, &database, gap == GapDecision::None).await?;
         let mut before_slot = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
@@ -332,12 +330,6 @@ impl Setup<'_> {
         let current = inspect(self.client, outbox).await?;
         if let Err(problem) = current.all_tables(self.client, outbox).await? {
             writeln!(self.out, "warning: a relay cannot stream yet: {problem}")?;
-        }
-        if !has_schema {
-            let action = if database.is_forbidden() { "read" } else { "create" };
-            let problem = format!("{action} the schema walpost, so gap detection is off");
-            let remedy = "run `walpost setup` as the owner of the database, with --grants for the relay's role";
-            return Ok(writeln!(self.out, "warning: this role may not {problem}; {remedy}")?);
         }
         if gap != GapDecision::None || database.checkpoint.is_none() {
             self.create_checkpoint(outbox, &current).await?;
@@ -395,16 +387,15 @@ impl Setup<'_> {
         )?)
     }
 
-    /// Creates all objects except the slot, and returns whether the schema `walpost` is usable. The checkpoint is
-    /// updated for a change of the publication only if `is_gapless`, because it must otherwise keep showing that rows
-    /// may be missing.
+    /// Creates all objects except the slot. The checkpoint is updated for a change of the publication only if
+    /// `is_gapless`, because it must otherwise keep showing that rows may be missing.
     async fn create_objects(
         &mut self,
         outbox: &Outbox,
         database: &mut Inspection,
         shard_filter: Option<&str>,
         is_gapless: bool,
-    ) -> Fallible<bool> {
+    ) -> Fallible {
         let table = match outbox.only_table() {
             Some(only) => self.ensure_table(&only, database).await?,
             None => database.recorded.clone(),
@@ -418,7 +409,6 @@ impl Setup<'_> {
         let checkpoint = database.checkpoint.as_ref().filter(|_| is_gapless);
         let follow =
             checkpoint.map(|checkpoint| following(checkpoint, &outbox.postgres.publication, &table, database.version));
-        let mut has_schema = !database.is_forbidden();
         for step in
             plan.steps.iter().filter(|step| !matches!(step.kind, SetupObjectKind::Table | SetupObjectKind::Slot))
         {
@@ -426,22 +416,12 @@ impl Setup<'_> {
                 self.run_grants(step, &table).await?;
                 continue;
             }
-            match self.run_step(step, follow.filter(|_| step.kind == SetupObjectKind::Publication)).await {
-                // insufficient_privilege
-                Err(error) if step.kind == SetupObjectKind::Schema && step_failed_with(&error, "42501") => {
-                    has_schema = database.lacks_added_tables;
-                    if has_schema {
-                        let remedy = "run `walpost setup` as the owner of the schema walpost";
-                        writeln!(self.out, "warning: this role may not create the tables for cleanup; {remedy}")?;
-                    }
-                }
-                result => result?,
-            }
+            self.run_step(step, follow.filter(|_| step.kind == SetupObjectKind::Publication)).await?;
         }
         for note in &plan.notes {
             writeln!(self.out, "note: {note}")?;
         }
-        Ok(has_schema)
+        Ok(())
     }
 
     async fn run_step(&mut self, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Fallible {

@@ -29,6 +29,7 @@ use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
 use crate::store::take_over::{self, ReplacedConnector, TakeOver};
 use crate::store::{checkpoint, definition, interval, pre_slot_rows, shard_layout};
+use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 mod connector;
@@ -59,6 +60,7 @@ pub struct TakeOverArgs {
 impl TakeOverArgs {
     pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
         let (postgres, session) = connect::postgres(settings, APPLICATION_NAME).await?;
+        Schema::read(&session).await?.require_usable_or_missing()?;
         let client = &*session;
         let outbox = &definition::apply(&session, settings).await?;
         let own = &outbox.postgres.slot;

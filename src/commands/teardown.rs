@@ -19,6 +19,7 @@ use crate::store::shard_layout::ShardState;
 use crate::store::{
     checkpoint, definition, interval, new_tables, pre_slot_rows, receipts, shard_layout, steps, take_over,
 };
+use crate::stored_state::Schema;
 use crate::table::days::{self, PartitionSupply};
 use crate::table::partitions;
 use crate::units::counted;
@@ -105,7 +106,10 @@ impl TeardownArgs {
     pub async fn one_slot(&self, client: &Client, outbox: &Outbox, out: &mut Console<'_>) -> Fallible {
         let name = &outbox.postgres.slot;
         let publication_name = quote_ident(&outbox.postgres.publication);
-        let database = inspect(client, outbox).await?.permitted()?;
+        let database = inspect(client, outbox).await?;
+        if database.schema != Schema::Missing {
+            database.schema.require_set_up()?;
+        }
         if let ResumeVerdict::Refused(diagnosis) = database.verdict(outbox, None) {
             return refuse(diagnosis.reason, diagnosis.remedy);
         }

@@ -1,13 +1,11 @@
 //! Looks up an outbox for the commands that work on its table: cleanup, replay, backfill and hand-back.
 
 use crate::catalog::{self, PublicationFacts, RowAccessKind, TableFacts, columns};
-use crate::config::{OnPoison, Outbox, Settings, Table, TableState};
+use crate::config::{Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::TablePattern;
-use crate::postgres::{Client, SqlSession, grants_command};
-use crate::store::receipts::ReceiptAccess;
+use crate::postgres::{Client, SqlSession};
 use crate::store::shard_layout::{self, ShardState};
-use crate::stored_state::Schema;
 use crate::table::cleanup::{self, Cleaner, CleanupMode, CleanupUnsupported};
 use crate::table::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 
@@ -27,31 +25,7 @@ pub async fn cleaner(session: &SqlSession, table: &Table, mode: CleanupMode) -> 
     require_id_header(table)?;
     let outbox = find(session, table).await?;
     require_all_rows(session, &outbox.table, mode.access()).await?;
-    if outbox.receipts != ReceiptAccess::Writable && matches!(table.on_poison, OnPoison::Skip | OnPoison::DeadLetter) {
-        let reason = "walpost.unsent_messages is missing or not accessible, so the row of a skipped or dead-lettered \
-            message could be mistaken for a published row";
-        let remedy = format!("run `{}` as the owner, and restart the relay", grants_command());
-        return Err(Failure::new(FailureKind::Configuration, reason, remedy));
-    }
     Ok(Cleaner::new(&outbox, mode)?)
-}
-
-/// Returns a cleaner, if walpost will have evidence that new rows of the table are published.
-pub(crate) async fn usable_cleaner(session: &SqlSession, table: &Table, mode: CleanupMode) -> Fallible<Cleaner> {
-    let cleaner = cleaner(session, table, mode).await?;
-    let InspectedOutbox { scope, receipts, table: facts, .. } = &cleaner.outbox;
-    if let Some(why) = scope.not_plain.filter(|_| scope.condition.is_none() && *receipts != ReceiptAccess::Writable) {
-        let reason = format!(
-            "the rows of {} need receipts, because {why}, but walpost.receipts is missing or not accessible",
-            facts.sql()
-        );
-        return Err(Failure::new(
-            FailureKind::Configuration,
-            reason,
-            format!("run `{}` as the owner, and restart the relay", grants_command()),
-        ));
-    }
-    Ok(cleaner)
 }
 
 pub(crate) fn require_id_header(settings: &Settings) -> Fallible {
@@ -104,7 +78,6 @@ pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: Ta
     let filter =
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
     let scope = HorizonScope::read(session, table, &table_facts, &mapping, filter).await?;
-    let receipts = Schema::read(session).await?.receipts;
     Ok(InspectedOutbox {
         name: slot.to_owned(),
         identity: columns::identity(table, &table_facts),
@@ -115,7 +88,6 @@ pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: Ta
         mapping,
         publications,
         scope,
-        receipts,
     })
 }
 

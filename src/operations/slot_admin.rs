@@ -52,8 +52,10 @@ pub async fn inspect(client: &Client, outbox: &Outbox) -> Fallible<Inspection> {
 
 pub async fn inspect_table(client: &Client, table: &Table) -> Fallible<Inspection> {
     let mut database = Inspection::read(client, table, &TablePattern::parse(&table.own.name)?.literal()).await?;
-    if let Some(checkpoint) = &mut database.checkpoint {
-        let refusal = definition::topic_refusal(client, database.schema, table, database.lookup.found()).await?;
+    if let Some(checkpoint) = &mut database.checkpoint
+        && database.schema.is_set_up()
+    {
+        let refusal = definition::topic_refusal(client, table, database.lookup.found()).await?;
         checkpoint.was_refused = refusal == Some(ProgressWhenCheckFailed::BeforeAnyRecord);
     }
     Ok(database)

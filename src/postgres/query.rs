@@ -16,6 +16,7 @@ use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_c
 
 use super::{Client, ErrorKind, SqlError, StatementError, Transaction, kind_of};
 use crate::config::TABLES_MAX;
+use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,6 +39,9 @@ pub enum QueryError {
     NotSetUp { source: StatementError },
     #[error("the role may not {operation} walpost.checkpoint; run `{}` as the owner", super::grants_command())]
     NotPermitted { operation: &'static str, source: StatementError },
+    /// `is_denied` says whether only a privilege is missing.
+    #[error("{diagnosis}")]
+    UnusableSchema { diagnosis: Diagnosis, is_denied: bool },
     #[error("the server is read-only, so walpost.checkpoint cannot be written")]
     ReadOnly { source: StatementError },
     #[error("schema walpost has version {found}, which a newer walpost created; use that version")]
@@ -184,7 +188,6 @@ impl<'c> ErrorLabelingClient<'c, '_> {
     }
 
     pub(crate) fn failed(self, source: SqlError) -> QueryError {
-        self.client.forget();
         let operation = self.operation;
         let source = StatementError::from(source);
         match source.code().filter(|_| self.on_checkpoint).map(|code| code.code()) {

@@ -29,7 +29,6 @@ use crate::status::{ConnectionStatus, State, Target, Telemetry};
 use crate::store::checkpoint::HoldingCommand;
 use crate::store::parked::{self, ChangeCounts};
 use crate::store::{definition, notes, owner};
-use crate::stored_state::Schema;
 use crate::table::last_row::LastRowWatch;
 use crate::table::recovery;
 use crate::units::counted;
@@ -218,7 +217,7 @@ async fn find_cause(
     let resume_facts = database.slot_history(outbox, None);
     match auto_recovery::cause(&resume_facts, outbox.auto_recover, note.as_ref(), &connector.address_digest()?) {
         // The owner has changed since the relay looked, and its next attempt to start accepts that.
-        Err(RecoveryRefusal::OtherOutbox) if owner::has_changed(client, database.schema, outbox).await? => {
+        Err(RecoveryRefusal::OtherOutbox) if owner::has_changed(client, outbox).await? => {
             try_again("the publication has a new owner")
         }
         cause => Ok(cause?.zip(note)),
@@ -243,12 +242,9 @@ fn events_without_rows(outbox: &Outbox) -> Option<String> {
 }
 
 /// Returns why a relay with these settings would not recover by itself if a failover lost its slot now.
-pub(crate) async fn obstacle(client: &Client, schema: Schema, outbox: &Outbox) -> Fallible<Option<String>> {
+pub(crate) async fn obstacle(client: &Client, outbox: &Outbox) -> Fallible<Option<String>> {
     if outbox.auto_recover == AutoRecover::Never {
         return Ok(Some(RecoveryRefusal::Disabled.to_string()));
-    }
-    if !schema.has_notes {
-        return Ok(Some("the owner of the schema walpost has not run `walpost setup` with this release".to_owned()));
     }
     for table in outbox.tables().iter().filter(|table| !table.own.row_filter.is_empty()) {
         let facts = &find_table(client, table).await?;
@@ -281,10 +277,7 @@ impl Recovery<'_> {
         let was_requested = self.was_requested(database).await?;
         let missing_rows = events_without_rows(self.outbox).filter(|_| !was_requested);
         Surroundings { is_restored, missing_rows, has_kafka }.check()?;
-        if definition::topic_refusal(&self.control, database.schema, &self.outbox.reference_table(), database.table())
-            .await?
-            .is_some()
-        {
+        if definition::topic_refusal(&self.control, &self.outbox.reference_table(), database.table()).await?.is_some() {
             return Err(Failure::new(
                 FailureKind::Decision,
                 "the check of an existing topic has stopped the relay",
@@ -317,7 +310,7 @@ impl Recovery<'_> {
             return Err(Failure::new(FailureKind::Temporary, format!("`{RECOVER}` has begun a recovery"), ""));
         };
         let note = note.with_attempt(cause);
-        notes::write(&self.control, self.schema.get(), &self.outbox.postgres.slot, RecoveryNote::KEY, &note).await?;
+        notes::write(&self.control, &self.outbox.postgres.slot, RecoveryNote::KEY, &note).await?;
         telemetry.connected(Target::Postgres, ConnectionStatus::connected());
         self.show_progress(plan, plan.tables().count());
         Ok(())

@@ -28,7 +28,6 @@ use crate::relay::table_publisher::{RowCounts, TablePublisher};
 use crate::store::checkpoint::{self, NewCheckpoint, NewEpochValues, ReplaceableCheckpoint};
 use crate::store::table_list::some_of;
 use crate::store::{definition, interval, parked, pre_slot_rows, table_list};
-use crate::stored_state::Schema;
 use crate::table::last_row::LastRowWatch;
 use crate::table::reader::TableReader;
 use crate::table::recovery::{self, RecoveredCheckpoint};
@@ -100,15 +99,12 @@ impl Recovery<'_> {
     async fn carry_out_requests(&self, plan: &RecoveryPlan) -> Fallible<bool> {
         let slot = &plan.checkpoint.slot_name;
         // A late backfill runs beside a relay.
-        if matches!(self.kind, RecoveryKind::Backfill)
-            || !self.schema.get().allows_gaps
-            || !parked::has_requests(&self.control, slot).await?
-        {
+        if matches!(self.kind, RecoveryKind::Backfill) || !parked::has_requests(&self.control, slot).await? {
             return Ok(false);
         }
         wait_for_previous_relay(plan, Instant::now() + ACQUISITION_DELAY).await;
         let (mut publisher, _) = self.open(plan, Some(self.outbox)).await?;
-        publisher.keep_receipts(&self.control, self.outbox, Vec::new()).await?;
+        publisher.keep_receipts(&self.control, self.outbox, Vec::new());
         let tables = KnownTables::of(self.outbox, plan.tables().map(|rows| &rows.facts));
         publisher.carry_out_requests(self.outbox, &tables, start_sink(self.outbox)?).await?;
         Ok(true)
@@ -118,9 +114,7 @@ impl Recovery<'_> {
     async fn publish(&self, plan: &RecoveryPlan, sink: &mut KafkaSink) -> Fallible<(RowCounts, Option<EpochStart>)> {
         definition::forget_refused_run(&self.control, self.outbox, &plan.checkpoint).await?;
         let (mut publisher, mut reader) = self.open(plan, Some(self.outbox)).await?;
-        publisher.keep_receipts(&self.control, self.outbox, self.receipt_policies(plan).await?).await?;
-        // That step may have completed the schema of an earlier release.
-        self.schema.set(Schema::of(&self.control).await?);
+        publisher.keep_receipts(&self.control, self.outbox, self.receipt_policies(plan).await?);
         let mut progress = self.stored_progress(&plan.database).await?;
         // A relay has done this before it took the lock.
         if self.kind.relay().is_none() {
@@ -150,8 +144,7 @@ impl Recovery<'_> {
         }
         publisher.park_before(consistent_point.unwrap_or(plan.checkpoint.confirmed_lsn)).await?;
         // Beside a running relay, an old row must not replace the last one.
-        let is_newest = plan.horizon.is_some() || plan.slot != SlotHandling::Leave;
-        let stores_last_rows = is_newest && self.schema.get().has_notes;
+        let stores_last_rows = plan.horizon.is_some() || plan.slot != SlotHandling::Leave;
         let slot_position = progress.as_ref().map(Progress::slot_position).or(consistent_point);
         let publishing = async {
             for rewrites in 1.. {
@@ -324,16 +317,7 @@ impl Recovery<'_> {
             fingerprint::read(&self.control, database.version, publication, &table.schema, &table.name).await?;
         if current != database.fingerprint {
             let is_harmless = fingerprint::agree(&database.fingerprint, &current, &["publication"])
-                && members::harmless_change(
-                    &self.control,
-                    database.version,
-                    self.schema.get(),
-                    self.outbox,
-                    table,
-                    &[],
-                )
-                .await?
-                .is_some();
+                && members::harmless_change(&self.control, database.version, self.outbox, table, &[]).await?.is_some();
             if !is_harmless {
                 // The new slot may have omitted rows, even if the change is undone before the next attempt.
                 self.forget_progress().await?;

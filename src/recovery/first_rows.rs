@@ -28,10 +28,7 @@ pub(crate) async fn publish(
     rows: RowRange,
     telemetry: &Telemetry,
 ) -> Fallible {
-    let checkpoint = match checkpoint::read(client, &outbox.postgres.slot).await {
-        Err(error) if error.is_absent() => None,
-        checkpoint => checkpoint?,
-    };
+    let checkpoint = checkpoint::read(client, &outbox.postgres.slot).await?;
     let Some(checkpoint) = checkpoint.filter(|it| it.is_unused()) else { return Ok(()) };
     let mut is_needed = recovery::is_under_way(Some(&checkpoint));
     for InspectedTable { table, facts, .. } in tables {

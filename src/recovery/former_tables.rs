@@ -3,17 +3,15 @@
 use crate::catalog::{InspectedTable, TableFacts, members};
 use crate::config::Settings;
 use crate::postgres::{Client, QueryError};
-use crate::stored_state::Schema;
 
 /// Returns the tables that were in the publication when a relay last streamed, and that are not `read`. They have only
 /// their OIDs and their names.
 pub(super) async fn lost(
     client: &Client,
-    schema: Schema,
     settings: &Settings,
     read: &[InspectedTable],
 ) -> Result<Vec<TableFacts>, QueryError> {
-    let mut lost = members::stored(client, schema, &settings.postgres.slot).await?;
+    let mut lost = members::stored(client, &settings.postgres.slot).await?;
     lost.retain(|member| !member.is_skipped && read.iter().all(|table| table.facts.oid != member.oid));
     let facts = |members::Member { oid, schema, name, .. }| TableFacts { oid, schema, name, ..TableFacts::default() };
     Ok(lost.into_iter().map(facts).collect())

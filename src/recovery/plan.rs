@@ -132,15 +132,12 @@ impl Recovery<'_> {
     }
 
     pub(super) async fn inspect(&self, outbox: &Outbox) -> Fallible<Inspection> {
-        let database = inspect(&self.control, outbox).await?;
+        let mut database = inspect(&self.control, outbox).await?;
         require_primary(&database)?;
-        let mut database = database.permitted()?;
+        database.schema.require_usable()?;
         database.require_table(outbox)?;
         refuse_if(database.other_outbox(&self.control, &outbox.postgres.publication).await?)?;
-        // A recovery is impossible without the schema `walpost`, and `walpost setup` reports what is missing.
-        if database.schema_version.is_some() {
-            database.infer_checkpoint(&self.control, outbox, true).await?;
-        }
+        database.infer_checkpoint(&self.control, outbox, true).await?;
         Ok(database)
     }
 
@@ -164,7 +161,7 @@ impl Recovery<'_> {
             was_set_by_backfill: checkpoint.is_some_and(|checkpoint| checkpoint.was_set_by(HoldingCommand::Backfill)),
             is_late_backfill: self.kind.is_backfill()
                 && has_streamed
-                && pre_slot_rows::is_pending(&self.control, database.schema, slot).await?,
+                && pre_slot_rows::is_pending(&self.control, slot).await?,
         })
     }
 
@@ -190,7 +187,7 @@ impl Recovery<'_> {
 
         let mut candidates = self.current_tables(outbox, only_table, &database, is_replaced).await?;
         candidates.extend(catalog::renamed_tables(&self.control, database.version, outbox).await?);
-        let lost = former_tables::lost(&self.control, database.schema, outbox, &candidates).await?;
+        let lost = former_tables::lost(&self.control, outbox, &candidates).await?;
         let dropped: Vec<TableFacts> =
             lost.iter().filter(|table| outbox.list.with_oid(table.oid).is_some()).cloned().collect();
 
@@ -279,7 +276,7 @@ impl Recovery<'_> {
         candidates: &[InspectedTable],
         situation: &SlotSituation<'_>,
     ) -> Fallible<Vec<TableRowSelection>> {
-        let joined = JoinRecord::read_all(&self.control, plan.database.schema, outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, outbox).await?;
         let is_late_backfill = situation.is_late_backfill;
         let undecided = if is_late_backfill { table_list::undecided(&self.control, outbox).await? } else { Vec::new() };
         let range = rules::row_range(self.kind, plan.horizon);
@@ -350,7 +347,7 @@ impl Recovery<'_> {
         if plan.tables().any(|rows| rows.row_filter.is_some()) {
             return Ok(false);
         }
-        Ok(owner::sent_every_row(&self.control, database.schema, &checkpoint.slot_name).await?)
+        Ok(owner::sent_every_row(&self.control, &checkpoint.slot_name).await?)
     }
 
     /// Returns whether the checkpoint's horizon applies to the rows of a table. It does not if a dump has replaced the table

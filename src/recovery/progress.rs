@@ -16,7 +16,6 @@ use crate::failure::Fallible;
 use crate::postgres::Client;
 use crate::store::checkpoint::Checkpoint;
 use crate::store::notes::{self, Note};
-use crate::stored_state::Schema;
 use crate::table::recovery;
 use crate::units::Lsn;
 
@@ -65,15 +64,14 @@ struct ProgressNote {
 
 /// The progress of the running recovery.
 pub(super) struct Progress {
-    schema: Schema,
     slot_name: String,
     note: ProgressNote,
     stored_at: Instant,
 }
 
 impl Progress {
-    fn new(schema: Schema, checkpoint: &Checkpoint, note: ProgressNote) -> Progress {
-        Progress { schema, slot_name: checkpoint.slot_name.clone(), note, stored_at: Instant::now() }
+    fn new(checkpoint: &Checkpoint, note: ProgressNote) -> Progress {
+        Progress { slot_name: checkpoint.slot_name.clone(), note, stored_at: Instant::now() }
     }
 
     pub(super) fn consistent_point(&self) -> Lsn {
@@ -91,7 +89,7 @@ impl Progress {
 
     pub(super) async fn set_kept_slot(&mut self, client: &Client, kept: KeptSlot) -> Fallible {
         self.note.kept = Some(kept);
-        notes::write(client, self.schema, &self.slot_name, Note::Progress, &self.note).await?;
+        notes::write(client, &self.slot_name, Note::Progress, &self.note).await?;
         Ok(())
     }
 
@@ -106,7 +104,7 @@ impl Progress {
     /// Spares later attempts the wait for open transactions, which may then include a long migration.
     pub(super) async fn set_visible(&mut self, client: &Client) -> Fallible {
         self.note.is_visible = true;
-        notes::write(client, self.schema, &self.slot_name, Note::Progress, &self.note).await?;
+        notes::write(client, &self.slot_name, Note::Progress, &self.note).await?;
         Ok(())
     }
 
@@ -114,7 +112,7 @@ impl Progress {
     pub(super) async fn complete(&mut self, client: &Client, table: &TableFacts, had_rows: bool) -> Fallible {
         self.note.done.insert(table.oid);
         if had_rows || self.stored_at.elapsed() >= STORE_EVERY {
-            notes::write(client, self.schema, &self.slot_name, Note::Progress, &self.note).await?;
+            notes::write(client, &self.slot_name, Note::Progress, &self.note).await?;
             self.stored_at = Instant::now();
         }
         Ok(())
@@ -141,7 +139,7 @@ impl Recovery<'_> {
             note.choices = self.choices();
             note.done.clear();
         }
-        Ok(Some(Progress::new(self.schema.get(), checkpoint, note)))
+        Ok(Some(Progress::new(checkpoint, note)))
     }
 
     /// Stores that the new slot exists, or that the old one was drained.
@@ -160,24 +158,17 @@ impl Recovery<'_> {
             is_visible: kept.is_some(),
             kept,
         };
-        notes::write(&self.control, self.schema.get(), name, Note::Progress, &note).await?;
+        notes::write(&self.control, name, Note::Progress, &note).await?;
         tracing::info!(
             "slot {name} {outcome}; rows that committed before {lsn} are read from the table, and later rows will be \
              streamed"
         );
-        Ok(Progress::new(self.schema.get(), &plan.checkpoint, note))
+        Ok(Progress::new(&plan.checkpoint, note))
     }
 
     /// Removes the note, so that no later attempt relies on it and the checkpoint's row stays small.
     pub(super) async fn forget_progress(&self) -> Fallible {
-        notes::write(
-            &self.control,
-            self.schema.get(),
-            &self.outbox.postgres.slot,
-            Note::Progress,
-            &None::<ProgressNote>,
-        )
-        .await?;
+        notes::write(&self.control, &self.outbox.postgres.slot, Note::Progress, &None::<ProgressNote>).await?;
         Ok(())
     }
 

@@ -316,7 +316,7 @@ impl TableToRead<'_> {
             && let Some(checkpoint) = &database.checkpoint
             && checkpoint.horizon == Some(horizon)
         {
-            snapshot = checkpoint::settled_snapshot(client, database.schema, checkpoint).await?;
+            snapshot = checkpoint::settled_snapshot(client, checkpoint).await?;
         }
         Ok(RiskFacts { new_children, inserted_by, snapshot })
     }

@@ -47,7 +47,7 @@ pub(crate) struct ClosedGaps {
 
 impl Recovery<'_> {
     pub(crate) async fn gaps(&self) -> Fallible<Vec<Gap>> {
-        if self.kind.is_backfill() || !self.schema.get().allows_gaps {
+        if self.kind.is_backfill() {
             return Ok(Vec::new());
         }
         let mut gaps = gaps::list(&self.control, &self.outbox.postgres.slot).await?;
@@ -59,7 +59,7 @@ impl Recovery<'_> {
     pub(crate) async fn count_gaps(&self) -> Fallible<RowCounts> {
         query::to(&self.control, "set", "lock_timeout").batch("SET lock_timeout = '2s'").await?;
         let database = self.inspect(self.outbox).await?;
-        let joined = JoinRecord::read_all(&self.control, database.schema, self.outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, self.outbox).await?;
         let mut publisher = TablePublisher::new(TableReadingCommand::Recover);
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         for gap in self.gaps().await? {
@@ -91,7 +91,7 @@ impl Recovery<'_> {
         let unlimited = ParkedLimits { max_rows: u64::MAX / 2, max_bytes: u64::MAX / 2 };
         let outbox = definition::apply(&self.control, self.outbox).await?.with_settings(|it| it.parked = unlimited);
         let database = self.inspect(&outbox).await?;
-        let joined = JoinRecord::read_all(&self.control, database.schema, &outbox).await?;
+        let joined = JoinRecord::read_all(&self.control, &outbox).await?;
         for gap in self.gaps().await? {
             let name = &gap.details.table_name;
             let listed = outbox.tables_where(|table| table.oid_or(database.recorded.oid) == gap.details.table_oid);
@@ -226,7 +226,7 @@ impl Recovery<'_> {
         publisher.park_before(gap.ends_at).await?;
         let policy = ReceiptPolicy::read(&self.control, &rows.table, &rows.facts, rows.row_filter.as_deref()).await?;
         policy.require_receipts();
-        publisher.keep_receipts(&self.control, &rows.table, vec![Arc::new(policy)]).await?;
+        publisher.keep_receipts(&self.control, &rows.table, vec![Arc::new(policy)]);
         // Without a last row, the next recovery would attribute the cleanup of these rows to another program.
         let last_row = LastRowWatch::new(&rows.table, &rows.facts);
         if last_row.read(&self.control).await?.is_null() {

@@ -91,7 +91,7 @@ pub enum ControlConnectionRequest {
 /// A result or an observation that the control connection reports to the main loop.
 #[derive(Debug)]
 pub enum ControlConnectionEvent {
-    /// This position may be confirmed. It is committed in `walpost.checkpoint`, if that table exists.
+    /// This position may be confirmed. It is committed in `walpost.checkpoint`.
     Checkpointed(Lsn),
     /// Nothing may be confirmed any more: rows may be missing from the stream.
     PublicationChanged(Diagnosis),
@@ -150,14 +150,6 @@ pub enum ControlConnectionEvent {
     Disconnected(String),
 }
 
-/// Whether positions are saved in a checkpoint.
-pub enum OptionalCheckpointWriter {
-    /// Positions are saved in `walpost.checkpoint`.
-    Enabled(CheckpointWriter),
-    /// The checkpoint table does not exist, so only the publication is checked.
-    Disabled { publication: String, schema: String, table: String, fingerprint: String, version: u32 },
-}
-
 /// The objects that the control connection maintains or watches during one session.
 pub struct ControlContext {
     pub outbox: Arc<Outbox>,
@@ -165,14 +157,12 @@ pub struct ControlContext {
     pub server: DatabaseIdentity,
     /// The [`recorded_table`](crate::catalog::recorded_table), with which the session computes the fingerprint.
     pub recorded_table: TableFacts,
-    pub checkpointing: OptionalCheckpointWriter,
+    pub writer: CheckpointWriter,
     pub replication_check: ReplicationCheck,
-    /// The table of parked messages, or None if parking is unavailable.
-    pub parked: Option<ParkedStore>,
-    /// The table of receipts. It is None if there is no checkpoint, because cleanup then has no evidence either.
-    pub receipts: Option<ReceiptStore>,
+    pub parked: ParkedStore,
+    pub receipts: ReceiptStore,
     pub tables: TableWatch,
-    /// None unless the slot is shared and has a checkpoint.
+    /// None unless the slot is shared.
     pub list: Option<ListWatch>,
     pub connectors: ConnectorWatch,
     pub status: StatusWriter,

@@ -36,7 +36,7 @@ const BATCH_BYTES: u64 = 8 << 20;
 /// The parked queues of a slot, and the messages that are waiting to be written to them.
 #[derive(Default)]
 pub(super) struct ParkingBuffer {
-    /// Whether the table for parked messages is available.
+    /// Whether messages can be parked. A replay and a dry run cannot park any.
     pub(super) enabled: bool,
     pub(super) queues: ParkedQueues,
     /// Whether the publisher has stopped because the parking limits were reached.
@@ -60,8 +60,8 @@ pub(super) struct ParkingBuffer {
 }
 
 impl ParkingBuffer {
-    pub(super) fn new(queues: Option<ParkedQueues>) -> ParkingBuffer {
-        ParkingBuffer { enabled: queues.is_some(), queues: queues.unwrap_or_default(), ..ParkingBuffer::default() }
+    pub(super) fn new(queues: ParkedQueues) -> ParkingBuffer {
+        ParkingBuffer { enabled: true, queues, ..ParkingBuffer::default() }
     }
 
     pub(super) fn uncommitted(&self) -> usize {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     fn with(tickets: &[usize]) -> ParkingBuffer {
-        let mut parking = ParkingBuffer::new(Some(ParkedQueues::default()));
+        let mut parking = ParkingBuffer::new(ParkedQueues::default());
         for ticket in tickets {
             parking.add(Ticket(*ticket), message(*ticket));
         }

@@ -20,7 +20,6 @@ use crate::postgres::query::within;
 use crate::postgres::{Client, Connector};
 use crate::status::{PhantomStatus, Telemetry};
 use crate::store::failovers::{self, Failover, FailoverHistory, PhantomCount, StreamedTimeline};
-use crate::stored_state::Schema;
 use crate::units::{counted, utc};
 
 mod query;
@@ -30,8 +29,7 @@ pub(crate) use query::{FailoverError, pattern as topic_pattern, query};
 pub(crate) use topics::TopicNoteWriter;
 
 pub(crate) const APPLICATION_NAME: &str = "walpost phantoms";
-pub(crate) const NO_NOTES: &str = "no relay has noted its timeline in walpost.checkpoint; to prepare for the next failover, \
-                            run `walpost setup` as the owner, and restart the relay";
+pub(crate) const NO_NOTES: &str = "no relay has noted its timeline in walpost.checkpoint, which it does when it starts";
 /// The pauses between searches, in seconds. The records of another relay or shard can still arrive after this one has
 /// resumed.
 const SEARCH_PAUSES: [u64; 5] = [0, 2, 4, 8, 16];
@@ -58,7 +56,6 @@ impl PhantomWatch {
     pub(crate) async fn signed_on(
         &mut self,
         client: &Client,
-        schema: Schema,
         outbox: &Arc<Outbox>,
         server: &DatabaseIdentity,
         found: Option<&Checkpoint>,
@@ -86,9 +83,8 @@ impl PhantomWatch {
         let counter =
             Counter { connector: self.connector.clone(), outbox: outbox.clone(), telemetry: self.telemetry.clone() };
         let known = previous.into_iter().chain(found).chain([current]).collect();
-        match failovers::note(client, schema, &outbox.postgres.slot, known).await {
-            Ok(Some(true)) if self.task.is_empty() => _ = self.task.spawn(counter.run()),
-            Ok(None) if has_changed => counter.report(now_ms, 0, 0, Some(NO_NOTES.to_owned())),
+        match failovers::note(client, &outbox.postgres.slot, known).await {
+            Ok(true) if self.task.is_empty() => _ = self.task.spawn(counter.run()),
             Ok(_) => {}
             Err(error) => tracing::warn!("the phantoms of a failover may go unreported: {}", error.text()),
         }

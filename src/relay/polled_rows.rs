@@ -112,9 +112,7 @@ pub(crate) async fn skipped_backfill(
         }
     }
     // No backfill follows a takeover from a connector, or a change of the shards.
-    if with_deletions.is_empty()
-        || !pre_slot_rows::is_pending(client, database.schema, &outbox.postgres.slot).await.ok()?
-    {
+    if with_deletions.is_empty() || !pre_slot_rows::is_pending(client, &outbox.postgres.slot).await.ok()? {
         return None;
     }
     let search = timeout(SEARCH_TIMEOUT, Box::pin(FirstWaitingRow::read(client, outbox, database, with_deletions)));

@@ -15,7 +15,7 @@ use crate::message::receipt::{Receipt, ReceiptPlan, ReceiptReader};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row};
 use crate::postgres::{Client, QueryError, query};
-use crate::store::receipts::{ReceiptAccess, ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
+use crate::store::receipts::{ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
 use crate::table::cleanup::CleanupMode;
 use crate::table::evidence::HorizonScope;
 
@@ -202,8 +202,7 @@ struct RelationReceiptPlan {
 }
 
 impl ReceiptIssuer {
-    pub fn new(outbox: &Outbox, store: &ReceiptStore, mut policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
-        policies.retain(|_| store.access == ReceiptAccess::Writable);
+    pub fn new(outbox: &Outbox, store: &ReceiptStore, policies: Vec<Arc<ReceiptPolicy>>) -> ReceiptIssuer {
         let policies = policies.into_iter().map(|policy| (policy.table_oid(), policy)).collect();
         let has_one_table = !outbox.kind().separates_tables();
         ReceiptIssuer { queue: Some(store.queue.clone()), policies, has_one_table, ..ReceiptIssuer::default() }

@@ -38,8 +38,6 @@ pub struct AcquiredSlot<'a> {
     pub identity: &'a DatabaseIdentity,
     /// The checkpoint, if one exists.
     pub checkpoint: Option<&'a Checkpoint>,
-    /// Whether the checkpoint table is available.
-    pub has_checkpoint_table: bool,
     /// Whether the session continues the history of the previous one.
     pub same_history: bool,
     pub epoch: i64,
@@ -123,9 +121,7 @@ impl ResumeState {
             self.remembered = DeliveredRows::default();
         }
         let quiet = match acquired.checkpoint {
-            // A new checkpoint has no previous holder. Without a checkpoint table, a previous holder cannot have signed
-            // off.
-            None => !acquired.has_checkpoint_table && self.memory().is_none(),
+            None => false,
             Some(checkpoint) if checkpoint.state == LastHolderState::SignedOff => false,
             Some(checkpoint) => checkpoint.holder.as_ref().is_none_or(|holder| holder.as_str() != self.holder),
         };
@@ -139,8 +135,7 @@ impl ResumeState {
         let received = before.map_or(acquired.confirmed, |memory| memory.received);
         let recorded = match acquired.checkpoint {
             Some(checkpoint) if acquired.same_history => checkpoint.confirmed_lsn,
-            _ if acquired.has_checkpoint_table => acquired.confirmed,
-            _ => Lsn::INVALID,
+            _ => acquired.confirmed,
         };
         let identity = acquired.identity.clone();
         self.history
@@ -242,11 +237,9 @@ mod tests {
         let confirmed = Lsn(0x100);
         let now = Instant::now();
         let same_history = true;
-        let has_checkpoint_table = true;
         resume_state.begin(&AcquiredSlot {
             identity: &identity,
             checkpoint: Some(&checkpoint),
-            has_checkpoint_table,
             same_history,
             epoch: 7,
             confirmed,

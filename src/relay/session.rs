@@ -478,8 +478,7 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     fn report_parked(&self) {
-        if let ParkingBuffer { enabled: true, queues, .. } = self.publisher.parking() {
-            self.telemetry.parked(queues.messages(), queues.scopes() as u64);
-        }
+        let queues = &self.publisher.parking().queues;
+        self.telemetry.parked(queues.messages(), queues.scopes() as u64);
     }
 }

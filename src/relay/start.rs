@@ -25,13 +25,13 @@ use crate::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::scheduled::ScheduledTable;
 use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, InspectedTable, Inspection, publication_age};
+use crate::catalog::{self, InspectedTable, Inspection};
 use crate::config::{ListedTable, Outbox, TableState};
 use crate::diagnosis::ErrorChainText as _;
 use crate::names::TablePattern;
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
-use crate::postgres::{Connector, QueryError, SqlSession, grants_command};
+use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
 use crate::relay::continuity::{TopicGate, may_have_other_producer};
 use crate::relay::control::{self, ControlConnection};
@@ -135,10 +135,7 @@ pub(crate) struct SessionStarter {
 /// A warning that is logged only once per process.
 #[derive(PartialEq, Eq, Hash)]
 enum StartWarning {
-    NoCheckpoint,
-    NoParking,
     RowFilter,
-    NoReceipts,
     LeftRows,
     UnmarkedRows,
     /// A warning about the columns of the table with this OID.
@@ -256,9 +253,7 @@ impl SessionStarter {
         if let Some(holder) = inspection.slot_holder() {
             // The other relay performs the first run, including the topic checks.
             self.topic_gate = None;
-            if inspection.checkpoint_error.is_none() {
-                self.become_standby(&control).await?;
-            }
+            self.become_standby(&control).await?;
             return Err(slot_in_use(&postgres.slot, &holder));
         }
         // A leader reserves the slot before it releases it, so this check must follow the inspection. A reservation
@@ -266,25 +261,22 @@ impl SessionStarter {
         if reservation.is_none() && leader::is_slot_reserved(&control, &postgres.slot).await.unwrap_or(false) {
             return Err(slot_in_use(&postgres.slot, "a relay that is reconnecting"));
         }
-        if inspection.checkpoint_error.is_none() {
-            self.store_definitions(&control, &inspection, &tables).await?;
-            if let Some(why) = skipped_backfill(&control, &self.outbox, inspection.checkpoint.as_ref(), &tables).await {
-                // A mark alone proves no duplicate. The application may set it, or the old relay may publish elsewhere.
-                if may_have_other_producer(&control, &self.outbox).await {
-                    return Err(StartBlocked::Misconfigured(why));
-                }
-                tracing::warn!("{}. It starts anyway, because its topics have no other producer's records", why.reason);
-            }
-            if let Some(why) = polled_rows::skipped_backfill(&control, &self.outbox, &inspection, &tables).await {
+        self.store_definitions(&control, &inspection, &tables).await?;
+        if let Some(why) = skipped_backfill(&control, &self.outbox, inspection.checkpoint.as_ref(), &tables).await {
+            // A mark alone proves no duplicate. The application may set it, or the old relay may publish elsewhere.
+            if may_have_other_producer(&control, &self.outbox).await {
                 return Err(StartBlocked::Misconfigured(why));
             }
-            self.warn_about_earlier_rows(&control, &inspection, &tables).await?;
-            self.prepare_topic_gate(&control, &inspection).await?;
-            self.join_before_catching_up(&control, &inspection).await?;
-            left_behind::inherit(&control, &self.outbox, &self.outbox_name).await?;
+            tracing::warn!("{}. It starts anyway, because its topics have no other producer's records", why.reason);
         }
+        if let Some(why) = polled_rows::skipped_backfill(&control, &self.outbox, &inspection, &tables).await {
+            return Err(StartBlocked::Misconfigured(why));
+        }
+        self.warn_about_earlier_rows(&control, &inspection, &tables).await?;
+        self.prepare_topic_gate(&control, &inspection).await?;
+        self.join_before_catching_up(&control, &inspection).await?;
+        left_behind::inherit(&control, &self.outbox, &self.outbox_name).await?;
 
-        // A role that may not use the table cannot have parked anything.
         self.parked_scan_time = parked::scan_time(&control).await.unwrap_or_default();
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
         replication.ask_for_messages(self.outbox.messages.prefix.is_some());
@@ -355,6 +347,7 @@ impl SessionStarter {
         let outbox = &self.outbox.clone();
         self.slot_facts = Some(inspection.slot.clone());
         check_settings(&inspection, outbox)?;
+        inspection.schema.require_usable()?;
         checks::check_messages(client, &inspection, outbox).await?;
         if let Some(problem) = inspection.misnamed_publication(client, outbox).await? {
             return Err(StartBlocked::Misconfigured(problem));
@@ -411,7 +404,7 @@ impl SessionStarter {
                 return Ok(inspection);
             }
             let version = inspection.version;
-            owner::follow(client, inspection.schema, outbox).await?;
+            owner::follow(client, outbox).await?;
             if holds_slot {
                 added_entries::accept(client, version, outbox).await?;
             } else {
@@ -430,38 +423,14 @@ impl SessionStarter {
         inspection: &mut Inspection,
     ) -> Result<(), QueryError> {
         let slot = &self.outbox.postgres.slot;
-        inspection.checkpoint_error.take_if(|error| !error.is_absent()).map_or(Ok(()), Err)?;
-        match (&inspection.checkpoint_error, &mut inspection.checkpoint) {
-            (None, None) => inspection.infer_checkpoint(client, &self.outbox, false).await?,
-            (None, Some(checkpoint)) => {
-                if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
-                    let newer = Some(ObjectNewerThanSlot::Publication);
-                    checkpoint::mark_changed(client, slot, &checkpoint.fingerprint, newer).await?;
-                    checkpoint.fingerprint = checkpoint.fingerprint.changed(newer);
-                }
-            }
-            (Some(error), _) if self.warned.insert(StartWarning::NoCheckpoint) => {
-                // Streaming leaves an existing checkpoint behind, which later looks like a gap.
-                let remedy = match error {
-                    QueryError::NotPermitted { .. } => {
-                        &format!("stop the relay, then run `{} --accept-gap` as the owner", grants_command())
-                    }
-                    _ => "`walpost setup` creates it",
-                };
-                tracing::warn!(
-                    "there is no checkpoint ({}): gap detection is off, and a slot that is moved or recreated goes \
-                     unnoticed; {remedy}",
-                    error.text()
-                );
-                // There is nowhere to store a decision either, so the relay continues.
-                if publication_age::implied_checkpoint(client, &self.outbox, inspection, false).await?.is_some() {
-                    tracing::warn!(
-                        "the slot {slot:?} may be older than its publication, or than the outbox's entry in it: rows \
-                         that committed earlier are not sent; `walpost setup` reports their number"
-                    );
-                }
-            }
-            (Some(_), _) => {}
+        inspection.checkpoint_error.take().map_or(Ok(()), Err)?;
+        let Some(checkpoint) = &mut inspection.checkpoint else {
+            return inspection.infer_checkpoint(client, &self.outbox, false).await;
+        };
+        if std::mem::take(&mut self.predates_publication) && checkpoint.fingerprint == inspection.fingerprint {
+            let newer = Some(ObjectNewerThanSlot::Publication);
+            checkpoint::mark_changed(client, slot, &checkpoint.fingerprint, newer).await?;
+            checkpoint.fingerprint = checkpoint.fingerprint.changed(newer);
         }
         Ok(())
     }

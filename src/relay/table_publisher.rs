@@ -18,17 +18,16 @@ use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
-use crate::postgres::{Client, ConnectError, grants_command};
+use crate::postgres::{Client, ConnectError};
 use crate::relay::continuity::TopicGate;
 use crate::relay::parking::ParkingBuffer;
 use crate::relay::publisher::{PoisonRow, Publisher, PublisherMode, StepError};
 use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::status::Telemetry;
-use crate::store::checkpoint;
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::parked::{self, ParkedStore};
 use crate::store::parked_queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition};
-use crate::store::receipts::{self, ReceiptQueue, ReceiptStore};
+use crate::store::receipts::{ReceiptQueue, ReceiptStore};
 use crate::table::last_row::{self, LastRowWatch};
 use crate::table::reader::{TableReader, TableRow};
 use crate::units::Lsn;
@@ -150,7 +149,7 @@ impl<'a> TablePublisher<'a> {
         }
     }
 
-    /// Enables parking, if the table for it exists and may be used. `client` must commit synchronously. With
+    /// Enables parking. `client` must commit synchronously. With
     /// `settings`, rows that were parked as columns first move to the queues that these settings give them.
     pub(crate) async fn load_parked(
         &mut self,
@@ -158,51 +157,29 @@ impl<'a> TablePublisher<'a> {
         store: ParkedStore,
         settings: Option<&Outbox>,
     ) -> Result<(), QueryError> {
-        if checkpoint::schema_version(client).await?.is_none_or(|version| version < parked::SINCE_VERSION) {
-            return Ok(());
-        }
-        let load = async {
-            let name = |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
-            let loaded = match settings {
-                Some(outbox) => store.load_rerouted(client, &mut parked::Rerouting::default(), outbox, name).await?,
-                None => store.load(client).await?,
-            };
-            self.parked_rows = ParkedRows::read(client, std::slice::from_ref(&store.slot)).await?;
-            Ok::<_, QueryError>(loaded)
+        let name = |was: &Relation| Some(TableName { schema: Some(was.schema.clone()), name: was.name.clone() });
+        let loaded = match settings {
+            Some(outbox) => store.load_rerouted(client, &mut parked::Rerouting::default(), outbox, name).await?,
+            None => store.load(client).await?,
         };
-        match load.await {
-            Err(error) if error.sqlstate() == Some("42501") => tracing::warn!(
-                "nothing can be parked, because the role may not use walpost.parked_messages; run `{}` as the owner",
-                grants_command()
-            ),
-            loaded => {
-                let loaded = loaded?;
-                let refusing_topic = loaded.refusing_topics.keys().next().map(|topic| topic.as_str().into());
-                self.parking = ParkingBuffer::new(Some(loaded.queues));
-                self.parking.refusing_topic = refusing_topic;
-                self.store = Some((client, store));
-            }
-        }
+        self.parked_rows = ParkedRows::read(client, std::slice::from_ref(&store.slot)).await?;
+        let refusing_topic = loaded.refusing_topics.keys().next().map(|topic| topic.as_str().into());
+        self.parking = ParkingBuffer::new(loaded.queues);
+        self.parking.refusing_topic = refusing_topic;
+        self.store = Some((client, store));
         Ok(())
     }
 
     /// Enables parking without loading the messages that are already parked.
     pub(crate) fn park_in(&mut self, client: &'a Client, store: ParkedStore) {
-        self.parking = ParkingBuffer::new(Some(ParkedQueues::default()));
+        self.parking = ParkingBuffer::new(ParkedQueues::default());
         self.store = Some((client, store));
     }
 
     /// Records the outcome of each row through `client`, with receipts where the tables' `policies` want them.
-    pub(crate) async fn keep_receipts(
-        &mut self,
-        client: &'a Client,
-        settings: &Settings,
-        policies: Vec<Arc<ReceiptPolicy>>,
-    ) -> Result<(), QueryError> {
+    pub(crate) fn keep_receipts(&mut self, client: &'a Client, settings: &Settings, policies: Vec<Arc<ReceiptPolicy>>) {
         let outbox_name = settings.postgres.outbox_name().to_owned();
-        let access = receipts::create_if_missing(client, settings).await?;
-        self.receipts = Some((client, ReceiptStore { outbox_name, access, queue: ReceiptQueue::default() }, policies));
-        Ok(())
+        self.receipts = Some((client, ReceiptStore { outbox_name, queue: ReceiptQueue::default() }, policies));
     }
 
     /// Rows are parked in reading order just below `lsn`, where the slot continues: after all that it has sent, and

@@ -13,7 +13,6 @@ use crate::catalog::fingerprint::{self, ObjectNewerThanSlot, StoredFingerprint};
 use crate::config::{AutoRecover, Settings, WaitUntilVisible};
 use crate::postgres::query::{self, FromRow, Params, ParsedText};
 use crate::postgres::{Client, QueryError, SqlError};
-use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 /// The maximum distance between two comparable transaction ids. It is half of the 32-bit range, less a margin for ids
@@ -153,7 +152,7 @@ impl CheckpointWriter {
         holder: &str,
     ) -> CheckpointWriter {
         CheckpointWriter {
-            statement: record_statement(version, ""),
+            statement: record_statement(version),
             look: statement!(checkpoint, look).replace("{fingerprint}", &fingerprint::expression(version)),
             publication: publication.to_owned(),
             schema: schema.to_owned(),
@@ -162,11 +161,6 @@ impl CheckpointWriter {
             epoch,
             holder: holder.to_owned(),
         }
-    }
-
-    /// Also stores the [`SettledSnapshot`]. The checkpoint must have the column `notes`.
-    pub fn with_snapshots(self, version: u32) -> CheckpointWriter {
-        CheckpointWriter { statement: record_statement(version, statement!(checkpoint, snapshots)), ..self }
     }
 
     pub fn epoch(&self) -> i64 {
@@ -223,8 +217,8 @@ impl CheckpointWriter {
     }
 }
 
-fn record_statement(version: u32, snapshots: &str) -> String {
-    let statement = statement!(checkpoint, record).replace("{snapshots}", snapshots);
+fn record_statement(version: u32) -> String {
+    let statement = statement!(checkpoint, record).replace("{snapshots}", statement!(checkpoint, snapshots));
     statement.replace("{fingerprint}", &fingerprint::expression(version))
 }
 
@@ -237,14 +231,7 @@ pub struct SettledSnapshot {
 }
 
 /// Returns the snapshot that belongs to this version of the checkpoint, if a relay has stored it.
-pub async fn settled_snapshot(
-    client: &Client,
-    schema: Schema,
-    checkpoint: &Checkpoint,
-) -> Result<Option<SettledSnapshot>, QueryError> {
-    if !schema.has_notes {
-        return Ok(None);
-    }
+pub async fn settled_snapshot(client: &Client, checkpoint: &Checkpoint) -> Result<Option<SettledSnapshot>, QueryError> {
     let horizon = checkpoint.horizon.map(u64::cast_signed);
     let params: Params<'_> = &[&checkpoint.slot_name, &checkpoint.epoch, &checkpoint.confirmed_lsn, &horizon];
     let found = query::checkpoint(client, "read").first(statement!(checkpoint, settled_snapshot), params).await?;
@@ -285,9 +272,7 @@ pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, Que
 
 /// Deletes the checkpoint during a teardown. Returns false if there was none.
 pub async fn end(client: &Client, slot: &str) -> Result<bool, QueryError> {
-    if Schema::of(client).await?.has_table_lists {
-        execute(client, statement!(table_list, forget), &[&slot]).await?;
-    }
+    execute(client, statement!(table_list, forget), &[&slot]).await?;
     execute(client, statement!(checkpoint, end), &[&slot]).await
 }
 

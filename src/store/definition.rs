@@ -20,7 +20,7 @@ use crate::message::outbox::{Field, FieldReader, Mapping, column_names};
 use crate::names::TableName;
 use crate::postgres::query::{self, Json, Params, QueryError};
 use crate::postgres::{Client, ErrorKind};
-use crate::stored_state::{ReceiptAccess, Schema};
+use crate::stored_state;
 
 mod joined;
 mod list;
@@ -154,11 +154,11 @@ pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox
 
 /// Returns one table, completed with its stored definition.
 pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
-    let schema = Schema::of(client).await?;
     let mut table = table.clone();
     let Ok(name) = TableName::parse(&table.own.name) else { return Ok(table) };
     let lookup = catalog::table(client, &name).await?;
-    let stored = read(client, schema, &table, lookup.found()).await?;
+    let stored =
+        if stored_state::is_set_up(client).await? { read(client, &table, lookup.found()).await? } else { None };
     let is_same_table = |oid: &u32| lookup.found().is_some_and(|table_facts| table_facts.oid == *oid);
     let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&table, is_same_table(oid)));
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
@@ -207,13 +207,9 @@ async fn describe(
 /// that such a role can still use `tail` and `doctor`.
 async fn read(
     client: &Client,
-    schema: Schema,
     table: &Table,
     facts: Option<&TableFacts>,
 ) -> Result<Option<(u32, StoredTableDefinition)>, QueryError> {
-    if !schema.has_definitions {
-        return Ok(None);
-    }
     let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.map_or(0, |facts| facts.oid)];
     let stored = match query::read(client, WHAT).first(statement!(definition, read), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
@@ -271,11 +267,7 @@ pub(crate) async fn store(
     writer: DefinitionWriter,
 ) -> Result<Option<Diagnosis>, QueryError> {
     let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
-    let schema = Schema::of(client).await?;
-    if schema.receipts != ReceiptAccess::Writable {
-        return Ok(None);
-    }
-    let stored = read(client, schema, table, Some(facts)).await?;
+    let stored = read(client, table, Some(facts)).await?;
     let mut definition = StoredTableDefinition::new(table, facts, &mapping, writer, stored.as_ref());
     joined::follow_sibling(client, table, &mut definition.mapping).await?;
     if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(table, facts, &stored, &definition)) {
@@ -294,7 +286,7 @@ pub(crate) async fn store(
             "the key of {name} changes from {old} to {new}; records with the new key are not ordered with earlier ones"
         );
     }
-    interval::adopt(client, schema, table, facts, &mapping).await?;
+    interval::adopt(client, table, facts, &mapping).await?;
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
     let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.oid, &json];
@@ -304,13 +296,10 @@ pub(crate) async fn store(
 /// Returns whether a topic check stopped the slot's last run.
 pub(crate) async fn topic_refusal(
     client: &Client,
-    schema: Schema,
     table: &Table,
     facts: Option<&TableFacts>,
 ) -> Result<Option<ProgressWhenCheckFailed>, QueryError> {
-    Ok(read(client, schema, table, facts)
-        .await?
-        .and_then(|(_, stored)| stored.refusals.get(&table.postgres.slot).copied()))
+    Ok(read(client, table, facts).await?.and_then(|(_, stored)| stored.refusals.get(&table.postgres.slot).copied()))
 }
 
 pub(crate) async fn set_topic_refusal(

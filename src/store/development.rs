@@ -4,13 +4,12 @@ use super::notes::{self, Note};
 use super::{checkpoint, interval, pre_slot_rows, receipts, take_over};
 use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::{ReceiptAccess, Schema};
 
 const PARKED: &str = "walpost.parked_messages";
 
 /// Records whether the checkpoint belongs to a relay in development mode.
-pub(crate) async fn note(client: &Client, schema: Schema, settings: &Settings) -> Result<bool, QueryError> {
-    notes::write(client, schema, &settings.postgres.slot, Note::Development, &settings.is_development).await
+pub(crate) async fn note(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
+    notes::write(client, &settings.postgres.slot, Note::Development, &settings.is_development).await
 }
 
 /// Returns a slot of this database that an ordinary relay has served.
@@ -22,17 +21,13 @@ pub(crate) async fn ordinary_slot(client: &Client) -> Result<Option<String>, Que
 }
 
 /// Deletes everything that is stored for an outbox, including its parked messages.
-pub(crate) async fn forget(client: &Client, schema: Schema, slot: &str) -> Result<(), QueryError> {
-    if schema.receipts != ReceiptAccess::Missing {
-        receipts::forget(client, slot, false).await?;
-    }
+pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+    receipts::forget(client, slot, false).await?;
     interval::end(client, slot, None).await?;
     pre_slot_rows::forget(client, slot).await?;
     take_over::forget(client, slot).await?;
-    if schema.has_parked_messages {
-        query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;
-        checkpoint::end(client, slot).await?;
-    }
+    query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;
+    checkpoint::end(client, slot).await?;
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
-use crate::stored_state::Schema;
+use crate::stored_state;
 
 const WHAT: &str = "walpost.earlier_rows";
 
@@ -54,13 +54,8 @@ impl RowHashExpression {
     }
 }
 
-pub(super) async fn forget(
-    client: &Client,
-    schema: Schema,
-    outbox_name: &str,
-    table_oid: Option<u32>,
-) -> Result<(), QueryError> {
-    if schema.has_earlier_rows {
+pub(super) async fn forget(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
+    if stored_state::has_table(client, "earlier_rows").await? {
         query::write(client, WHAT).execute(statement!(interval, forget_list), &[&outbox_name, &table_oid]).await?;
     }
     Ok(())

@@ -10,7 +10,6 @@ use super::notes::{self, Note};
 use super::shard_layout::{self, ShardState};
 use crate::catalog;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 const FAILOVERS_MAX: usize = 5;
@@ -58,27 +57,24 @@ pub(crate) struct PhantomCount {
 }
 
 /// Adds what is `known` to the timelines of a slot, and returns whether it has been through a failover. The last entry
-/// of `known` is the current timeline. Returns `None` if the checkpoint cannot hold notes.
-pub(crate) async fn note(
-    client: &Client,
-    schema: Schema,
-    slot: &str,
-    known: Vec<StreamedTimeline>,
-) -> Result<Option<bool>, QueryError> {
+/// of `known` is the current timeline.
+pub(crate) async fn note(client: &Client, slot: &str, known: Vec<StreamedTimeline>) -> Result<bool, QueryError> {
     let stored: Vec<StreamedTimeline> = notes::read(client, slot, Note::Timelines).await?.unwrap_or_default();
     let now = known.last().cloned().unwrap_or_default();
     let is_ancestor =
         |it: &StreamedTimeline| it.system_identifier == now.system_identifier && it.timeline <= now.timeline;
     if !stored.iter().all(is_ancestor) {
         // After an upgrade or a move, the numbers of the timelines are used again.
-        notes::write(client, schema, slot, Note::Phantoms, &json!([])).await?;
+        notes::write(client, slot, Note::Phantoms, &json!([])).await?;
     }
     let mut timelines = merged(stored.iter().cloned().chain(known).filter(is_ancestor));
     for timeline in &mut timelines {
         timeline.epochs = timeline.epochs.iter().rev().take(EPOCHS_MAX).copied().collect();
     }
-    let is_stored = timelines == stored || notes::write(client, schema, slot, Note::Timelines, &timelines).await?;
-    Ok(is_stored.then_some(timelines.len() > 1))
+    if timelines != stored {
+        notes::write(client, slot, Note::Timelines, &timelines).await?;
+    }
+    Ok(timelines.len() > 1)
 }
 
 /// Returns one entry for each of the last timelines, in order.

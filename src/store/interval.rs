@@ -14,7 +14,7 @@ use crate::names::{quote_ident, quote_literal};
 use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
-use crate::stored_state::Schema;
+use crate::stored_state;
 use crate::stored_state::tables::{LISTED, UNLISTED};
 
 mod former;
@@ -52,15 +52,7 @@ fn of_table(statement: &str, outbox_name: &str, table_oid: u32, words: &[(&str, 
 }
 
 /// Returns the first id and the attribute number of its column, which earlier releases did not store.
-async fn stored(
-    client: &Client,
-    schema: Schema,
-    outbox_name: &str,
-    table_oid: u32,
-) -> Result<Option<(i64, Option<i32>)>, QueryError> {
-    if !schema.has_intervals {
-        return Ok(None);
-    }
+async fn stored(client: &Client, outbox_name: &str, table_oid: u32) -> Result<Option<(i64, Option<i32>)>, QueryError> {
     query::read(client, WHAT).first(&of_table(statement!(interval, read), outbox_name, table_oid, &[]), &[]).await
 }
 
@@ -72,8 +64,10 @@ pub(crate) async fn read(
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    let schema = Schema::of(client).await?;
-    let Some((first, number)) = stored(client, schema, outbox_name, facts.oid).await? else { return Ok(None) };
+    if !stored_state::is_set_up(client).await? {
+        return Ok(None);
+    }
+    let Some((first, number)) = stored(client, outbox_name, facts.oid).await? else { return Ok(None) };
     let column = match number {
         Some(number) => facts.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),
         None => id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed),
@@ -91,7 +85,7 @@ pub(crate) async fn read(
             let words = [("row_id", &*id), ("id_name", &quote_literal(&column.name)), ("read", &read)];
             let mut contains = of_table(statement!(interval, contains), outbox_name, facts.oid, &words);
             if first > 0 {
-                contains = former::extend(client, schema, outbox_name, facts.oid, &id, contains).await?;
+                contains = former::extend(client, outbox_name, facts.oid, &id, contains).await?;
             }
             Some(Interval { contains, first_id: Some((column.name.clone(), first)) })
         }
@@ -162,10 +156,7 @@ async fn set(
     let outbox_name = settings.postgres.outbox_name();
     let number = column.number.to_string();
     let words = [("first_id", &*first.to_string()), ("id_number", &number)];
-    let mut statements = vec![statement!(interval, set)];
-    if Schema::of(client).await?.has_identities {
-        statements.push(statement!(interval, set_column));
-    }
+    let statements = [statement!(interval, set), statement!(interval, set_column)];
     // A batch is one transaction.
     query::write(client, WHAT).batch(&of_table(&statements.join(";\n"), outbox_name, table.oid, &words)).await
 }
@@ -174,19 +165,15 @@ async fn set(
 /// This must precede a change of the stored definition, which is the only record of that column.
 pub(super) async fn adopt(
     client: &Client,
-    schema: Schema,
     table: &Table,
     facts: &TableFacts,
     mapping: &Mapping,
 ) -> Result<(), QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    let Some((1..LISTED, None)) = stored(client, schema, outbox_name, facts.oid).await? else { return Ok(()) };
+    let Some((1..LISTED, None)) = stored(client, outbox_name, facts.oid).await? else { return Ok(()) };
     let Some(column) = id_column(facts, mapping).filter(|_| !table.own.columns.stored.id_setting_has_changed) else {
         return end(client, outbox_name, Some(facts.oid)).await;
     };
-    if !schema.has_identities {
-        return Ok(());
-    }
     // The update makes the interval look younger than the partitions that have been attached since it began.
     let update = of_table(
         statement!(interval, set_column),
@@ -201,12 +188,9 @@ pub(super) async fn adopt(
 /// Ends the interval of one table, or of all tables of an outbox. The horizon then covers none of their rows. This
 /// needs no privileges if there is no interval, so it can be part of any transaction.
 pub(crate) async fn end(client: &Client, outbox_name: &str, table_oid: Option<u32>) -> Result<(), QueryError> {
-    let schema = Schema::of(client).await?;
-    if schema.has_intervals
-        && query::read(client, WHAT).one(statement!(interval, exists), &[&outbox_name, &table_oid]).await?
-    {
+    if query::read(client, WHAT).one(statement!(interval, exists), &[&outbox_name, &table_oid]).await? {
         query::write(client, WHAT).execute(statement!(interval, end), &[&outbox_name, &table_oid]).await?;
-        earlier_rows::forget(client, schema, outbox_name, table_oid).await?;
+        earlier_rows::forget(client, outbox_name, table_oid).await?;
     }
     Ok(())
 }

@@ -16,11 +16,10 @@ use crate::names::quote_literal;
 use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError, query};
 use crate::sql::fill;
-use crate::stored_state::Schema;
+use crate::stored_state;
 use crate::units::Lsn;
 
 const WHAT: &str = "walpost.table_lists";
-const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
 /// A table whose rows from before the slot have yet to be published.
 #[derive(Debug, Deserialize)]
@@ -74,14 +73,11 @@ pub(crate) async fn note(client: &Client, settings: &Settings, table: &TableFact
 
 /// Returns the new tables of all outboxes in the database.
 pub(crate) async fn all(client: &Client) -> Result<Vec<NewTable>, QueryError> {
-    if !Schema::of(client).await?.has_table_lists {
+    if !stored_state::is_set_up(client).await? {
         return Ok(Vec::new());
     }
-    match query::read(client, WHAT).all::<Json<NewTable>>(statement!(new_tables, read), &[]).await {
-        // A relay can run without the schema.
-        Err(error) if error.sqlstate() == Some(INSUFFICIENT_PRIVILEGE) => Ok(Vec::new()),
-        tables => Ok(tables?.into_iter().map(|table| table.0).collect()),
-    }
+    let tables = query::read(client, WHAT).all::<Json<NewTable>>(statement!(new_tables, read), &[]).await?;
+    Ok(tables.into_iter().map(|table| table.0).collect())
 }
 
 /// Returns the new tables of one outbox. `settings` must not be those of a shard.

@@ -8,7 +8,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
 pub(crate) use crate::stored_state::notes::Note;
 
 /// Returns one note of a slot.
@@ -20,15 +19,13 @@ pub(crate) async fn read<T: DeserializeOwned>(
     query::checkpoint(client, "read").json(statement!(notes, read), &[&slot, &note.key()]).await
 }
 
-/// Replaces one note of a slot. Returns false if the column or the checkpoint does not exist.
+/// Replaces one note of a slot. Returns false if the checkpoint does not exist.
 pub(crate) async fn write(
     client: &Client,
-    schema: Schema,
     slot: &str,
     note: Note,
     value: &(impl Serialize + Sync),
 ) -> Result<bool, QueryError> {
     let value = serde_json::json!(value).to_string();
-    Ok(schema.has_notes
-        && super::checkpoint::execute(client, statement!(notes, write), &[&slot, &note.key(), &value]).await?)
+    super::checkpoint::execute(client, statement!(notes, write), &[&slot, &note.key(), &value]).await
 }

@@ -4,7 +4,6 @@
 use super::checkpoint;
 use crate::config::Settings;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
 
 fn sql(statement: &str) -> String {
     statement
@@ -14,31 +13,26 @@ fn sql(statement: &str) -> String {
 }
 
 /// Stores the owner, the options and the use of row filters, if the publication matches the checkpoint.
-pub(crate) async fn remember(client: &Client, schema: Schema, settings: &Settings) -> Result<(), QueryError> {
-    if schema.has_notes {
-        let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
-        checkpoint::execute(client, &sql(statement!(owner, remember)), params).await?;
-    }
+pub(crate) async fn remember(client: &Client, settings: &Settings) -> Result<(), QueryError> {
+    let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
+    checkpoint::execute(client, &sql(statement!(owner, remember)), params).await?;
     Ok(())
 }
 
 /// Returns whether the publication has another owner than the stored one, and the same options.
-pub(crate) async fn has_changed(client: &Client, schema: Schema, settings: &Settings) -> Result<bool, QueryError> {
-    if !schema.has_notes {
-        return Ok(false);
-    }
+pub(crate) async fn has_changed(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
     let params: query::Params<'_> = &[&settings.postgres.slot, &settings.postgres.publication];
     query::checkpoint(client, "read").one(&sql("SELECT EXISTS ({change})"), params).await
 }
 
 /// Returns whether the checkpoint's publication is known to have sent every row up to the horizon.
-pub(crate) async fn sent_every_row(client: &Client, schema: Schema, slot: &str) -> Result<bool, QueryError> {
-    Ok(schema.has_notes && query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await?)
+pub(crate) async fn sent_every_row(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    query::checkpoint(client, "read").one(statement!(owner, sent_every_row), &[&slot]).await
 }
 
 /// Accepts a new owner, if there is one. That takes a recovery, because no catalog shows what else has changed.
-pub(crate) async fn follow(client: &Client, schema: Schema, settings: &Settings) -> Result<(), QueryError> {
-    if !has_changed(client, schema, settings).await? {
+pub(crate) async fn follow(client: &Client, settings: &Settings) -> Result<(), QueryError> {
+    if !has_changed(client, settings).await? {
         return Ok(());
     }
     let (table, postgres) = (query::checkpoint(client, "write"), &settings.postgres);

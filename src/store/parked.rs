@@ -11,7 +11,7 @@ use crate::sql::fill;
 use crate::store::parked_queues::{
     OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
 };
-use crate::store::receipts::{ReceiptStore, with_identities};
+use crate::store::receipts::ReceiptStore;
 use crate::units::Lsn;
 
 pub(crate) mod in_table;
@@ -27,9 +27,6 @@ mod watch;
 pub use loading::Rerouting;
 pub(crate) use scans::{scan_time, within_scan};
 pub use watch::{ChangeCounts, RequestWatch, changes};
-
-/// The first version of the schema `walpost` that has this table.
-pub const SINCE_VERSION: i32 = 2;
 
 /// The limits of one batch. The first message is read even if it exceeds the byte limit.
 const BATCH_MESSAGES: i64 = 500;
@@ -156,7 +153,7 @@ impl ParkedStore {
             &column(messages, |message| message.identity.as_ref().map(RowIdentity::to_json)),
         ];
         let (messages, bytes, superseded): (i64, i64, i64) =
-            write(client).one(&with_identities(client, statement!(parked, insert)).await?, params).await?;
+            write(client).one(statement!(parked, insert), params).await?;
         if superseded > 0 {
             return Err(QueryError::Superseded(superseded));
         }

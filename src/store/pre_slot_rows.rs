@@ -7,7 +7,6 @@ use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
-use crate::stored_state::Schema;
 
 const WHAT: &str = "walpost.backlogs";
 
@@ -145,9 +144,6 @@ pub(crate) async fn read(
     slot: &str,
     table_oid: u32,
 ) -> Result<Option<SlotCreationSnapshot>, QueryError> {
-    if !Schema::of(client).await?.has_pre_slot_rows {
-        return Ok(None);
-    }
     Ok(query::read(client, WHAT)
         .first(statement!(pre_slot_rows, read), &[&slot, &table_oid])
         .await?
@@ -155,9 +151,8 @@ pub(crate) async fn read(
 }
 
 /// Returns whether pre-slot rows were recorded for one of the slot's tables, and no backfill has sent them yet.
-pub(crate) async fn is_pending(client: &Client, schema: Schema, slot: &str) -> Result<bool, QueryError> {
-    Ok(schema.has_pre_slot_rows
-        && query::read(client, WHAT).one(statement!(pre_slot_rows, is_pending), &[&slot]).await?)
+pub(crate) async fn is_pending(client: &Client, slot: &str) -> Result<bool, QueryError> {
+    query::read(client, WHAT).one(statement!(pre_slot_rows, is_pending), &[&slot]).await
 }
 
 /// Records the snapshot of a new slot. An existing entry is kept, because a recreated slot sends no older rows.
@@ -173,8 +168,5 @@ pub(crate) async fn note(
 
 /// Removes the entry after a backfill or a teardown.
 pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
-    if Schema::of(client).await?.has_pre_slot_rows {
-        query::write(client, WHAT).execute(statement!(pre_slot_rows, forget), &[&slot]).await?;
-    }
-    Ok(())
+    query::write(client, WHAT).execute(statement!(pre_slot_rows, forget), &[&slot]).await.map(drop)
 }

@@ -11,17 +11,12 @@ use tokio::sync::Notify;
 
 use super::interval;
 use super::parked::RetryBatchResults;
-use crate::catalog::neighbors::LogicalReplicas;
-use crate::catalog::setup_plan;
-use crate::config::Settings;
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::identity::{IdentityColumns, KeyValues, RowIdentity, RowKey};
 use crate::message::receipt::{Receipt, ReceiptColumns, Witness};
 use crate::postgres::query::{self, Params, QueryError};
 use crate::postgres::{Client, grants_command};
 use crate::sql::fill;
-pub use crate::stored_state::ReceiptAccess;
-use crate::stored_state::Schema;
 
 const WHAT: &str = "walpost.receipts";
 
@@ -31,43 +26,6 @@ pub(crate) const BATCH_ROWS: usize = 5_000;
 const QUEUED_MAX: usize = 250_000;
 /// Begins a transaction with a short lock timeout, so that a lock on the table cannot delay the checkpoint for long.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1s'";
-
-/// Adds the tables and columns that a schema of an earlier release lacks, if the role is permitted to and no logical
-/// replica would receive them.
-pub(crate) async fn create_if_missing(client: &Client, settings: &Settings) -> Result<ReceiptAccess, QueryError> {
-    let schema = Schema::of(client).await?;
-    let found = schema.receipts;
-    if found != ReceiptAccess::Missing {
-        if schema.has_additions {
-            return Ok(found);
-        }
-        let may_alter: bool = query::read(client, WHAT).one(statement!(receipts, may_alter), &[]).await?;
-        if !may_alter {
-            return Ok(found);
-        }
-    }
-    if LogicalReplicas::read(client, settings).await?.may_exist() {
-        tracing::warn!(
-            "the schema walpost is not upgraded, because new tables and columns would stop a subscriber of a publication \
-             FOR ALL TABLES; run the output of `walpost setup --print-schema` on each subscriber, and then `walpost setup`"
-        );
-        return Ok(found);
-    }
-    // A batch is one transaction. If another relay wins the race, this one fails and then finds the tables.
-    let create = format!("SET LOCAL lock_timeout = '1s'; {}", setup_plan::schema_completion());
-    if let Err(error) = query::to(client, "create", WHAT).batch(&create).await {
-        tracing::debug!(error = error.text(), "could not add the missing tables to the schema walpost");
-    }
-    Ok(Schema::of(client).await?.receipts)
-}
-
-/// Completes a statement that stores identities. A schema of an earlier release has no column for them, and its entries
-/// then protect every row with their message id.
-pub(super) async fn with_identities(client: &Client, statement: &str) -> Result<String, QueryError> {
-    let value = format!(", {}", statement!(receipts, identity_value));
-    let [column, value] = if Schema::of(client).await?.has_identities { [", row_identity", &value] } else { [""; 2] };
-    Ok(fill(statement, &[("identity_column", column), ("identity_value", value)]))
-}
 
 /// Removes the receipts and the unsent messages of an outbox that is torn down, and its definitions unless they are
 /// kept.
@@ -247,7 +205,6 @@ impl ReceiptQueue {
 #[derive(Clone, Debug)]
 pub struct ReceiptStore {
     pub outbox_name: String,
-    pub access: ReceiptAccess,
     pub queue: ReceiptQueue,
 }
 
@@ -316,7 +273,7 @@ impl ReceiptStore {
         let params: Params<'_> = &[&self.outbox_name, &ids, &outcomes, &identities];
         let insert = async {
             let table = query::write(client, "walpost.unsent_messages");
-            table.execute(&with_identities(client, statement!(receipts, insert_unsent)).await?, params).await.map(drop)
+            table.execute(statement!(receipts, insert_unsent), params).await.map(drop)
         };
         if let Some(error) = in_transaction(client, insert).await? {
             let consequence = match interval::end(client, &self.outbox_name, None).await {
@@ -333,7 +290,7 @@ impl ReceiptStore {
     /// Stores which tables have shown a false value in their column for the inserting transaction.
     async fn flush_other_ids(&self, client: &Client) -> Result<(), QueryError> {
         let seen = self.queue.lock().other_ids.clone();
-        if seen.is_empty() || self.access != ReceiptAccess::Writable {
+        if seen.is_empty() {
             return Ok(());
         }
         let (relations, columns): (Vec<u32>, Vec<&str>) = seen.iter().map(|(oid, name)| (*oid, &**name)).unzip();
@@ -357,10 +314,9 @@ impl ReceiptStore {
 
     /// Sets the outcome of the receipts of resolved messages. It must run in the transaction that deletes the messages.
     pub(super) async fn resolve_parked(&self, client: &Client, outcome: &RetryBatchResults) -> Result<(), QueryError> {
-        if self.access == ReceiptAccess::Writable && !outcome.done.is_empty() {
+        if !outcome.done.is_empty() {
             let params: Params<'_> = &[&self.outbox_name, &outcome.done, &outcome.discarded];
-            let statement = with_identities(client, statement!(receipts, resolve_parked)).await?;
-            query::write(client, WHAT).execute(&statement, params).await?;
+            query::write(client, WHAT).execute(statement!(receipts, resolve_parked), params).await?;
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use crate::config::Outbox;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
+use crate::stored_state;
 use crate::units::Lsn;
 
 const SHARDS: &str = "walpost.shards";
@@ -136,7 +136,7 @@ impl ShardLayout {
 
 /// Returns whether any outbox in this database has ever been sharded.
 pub async fn is_known(client: &Client) -> Result<bool, QueryError> {
-    Ok(Schema::read(client).await?.has_shards)
+    stored_state::has_table(client, "shards").await
 }
 
 /// Reads the layout of the outbox whose configured slot is `outbox_name`.

@@ -11,7 +11,7 @@ use crate::catalog::setup_plan::{
     SetupObjectKind, SetupStep, WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry,
 };
 use crate::names::quote_ident;
-use crate::postgres::{Client, Transaction, query};
+use crate::postgres::{Client, Transaction, grants_command, query};
 use crate::sql::fill;
 
 /// A step that cannot get its locks is repeated, with pauses in which the application's writes proceed.
@@ -24,7 +24,7 @@ const ATTEMPT_PAUSE: Duration = Duration::from_secs(1);
 pub struct StepError {
     pub title: String,
     /// The remedy, which begins with a colon unless it is empty.
-    pub remedy: &'static str,
+    pub remedy: String,
     pub source: tokio_postgres::Error,
 }
 
@@ -141,7 +141,14 @@ impl FingerprintUpdate<'_> {
 }
 
 fn failed(kind: SetupObjectKind, title: &str, source: tokio_postgres::Error) -> StepError {
-    let remedy = remedy(kind, source.code().map(|code| code.code()));
+    let remedy = match (kind, source.code().map(|code| code.code())) {
+        (SetupObjectKind::Schema, Some("42501")) => format!(
+            ": the role must have CREATE on the database, and own the schema if it exists; run `{}` as the owner, or \
+             give the owner the output of that command with `--print`",
+            grants_command()
+        ),
+        (kind, sqlstate) => remedy(kind, sqlstate).to_owned(),
+    };
     StepError { title: title.to_owned(), remedy, source }
 }
 
@@ -151,7 +158,7 @@ fn remedy(kind: SetupObjectKind, sqlstate: Option<&str>) -> &'static str {
             ": the role must own the table and the publication, and have CREATE on the database; run setup as the \
              owner, or give the owner the output of `walpost setup --print`"
         }
-        (SetupObjectKind::Table | SetupObjectKind::Schema, Some("42501")) => {
+        (SetupObjectKind::Table, Some("42501")) => {
             ": the role must have CREATE on the database or schema; run setup as the owner, or give the owner the \
              output of `walpost setup --print`"
         }

@@ -9,7 +9,6 @@ use crate::config::{Outbox, table_section};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
 
 /// Returns whether a gap is that of a stranger, whose rows these settings cannot read.
 pub(crate) fn is_stranger(gap: &Gap, outbox: &Outbox) -> bool {
@@ -17,9 +16,6 @@ pub(crate) fn is_stranger(gap: &Gap, outbox: &Outbox) -> bool {
 }
 
 pub(crate) async fn list(client: &Client, outbox: &Outbox) -> Result<Vec<Gap>, QueryError> {
-    if !Schema::of(client).await?.allows_gaps {
-        return Ok(Vec::new());
-    }
     let mut strangers = gaps::list(client, &outbox.postgres.slot).await?;
     strangers.retain(|gap| is_stranger(gap, outbox));
     Ok(strangers)

@@ -12,7 +12,7 @@ use crate::config::{Outbox, Settings, TableEntry, TableState};
 use crate::diagnosis::Diagnosis;
 use crate::postgres::query::Params;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
+use crate::stored_state;
 use crate::stored_state::tables::{ANNOUNCED, NO_TABLES};
 use crate::units::counted;
 
@@ -60,7 +60,6 @@ pub(crate) struct Watches {
 
 impl Watches {
     pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<Watches, QueryError> {
-        let schema = Schema::of(client).await?;
         let table = query::read(client, WHAT);
         let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
             table.one(statement!(table_list, now), &[&settings.postgres.publication]).await?;
@@ -71,7 +70,7 @@ impl Watches {
             now: Moment { transaction, time },
             next_transaction,
         };
-        if schema.has_table_lists {
+        if stored_state::is_set_up(client).await? {
             let stored: Option<_> =
                 table.json(statement!(table_list, read_watches), &[&settings.postgres.outbox_name()]).await?;
             watches.stored = stored.unwrap_or_default();
@@ -196,7 +195,7 @@ async fn write_watches(
     replaced: &[String],
 ) -> Result<(), QueryError> {
     // `setup` reads the watches before it creates the schema.
-    if Schema::of(client).await?.has_table_lists {
+    if stored_state::is_set_up(client).await? {
         let params: Params<'_> =
             &[&settings.postgres.outbox_name(), &serde_json::json!(watches).to_string(), &replaced];
         query::write(client, WHAT).execute(statement!(table_list, write_watches), params).await?;
@@ -212,12 +211,10 @@ pub(crate) async fn follow(
     first: &TableFacts,
     joining: &[u32],
 ) -> Result<bool, QueryError> {
-    let schema = Schema::of(client).await?;
-    while let Some(change) = members::harmless_change(client, version, schema, outbox, first, joining).await? {
+    while let Some(change) = members::harmless_change(client, version, outbox, first, joining).await? {
         // A single table has no stored members until its publication has others.
         let needs_members = outbox.kind().tables_can_change() || change.members.iter().any(|it| it.is_skipped);
-        let begins_members = needs_members && schema.has_table_lists;
-        let stores_members = change.stored.is_some() || begins_members;
+        let stores_members = change.stored.is_some() || needs_members;
         if change.is_up_to_date() || change.recorded == change.current && !stores_members {
             return Ok(true);
         }
@@ -227,7 +224,7 @@ pub(crate) async fn follow(
         let statement = if stores_members { statement!(table_list, follow_with_members) } else { "{follow}" };
         if checkpoint::execute(client, &statement.replace("{follow}", statement!(table_list, follow)), params).await? {
             // A table may have joined with a row filter.
-            super::owner::remember(client, schema, outbox).await?;
+            super::owner::remember(client, outbox).await?;
             for table in change.dropped.iter().filter_map(|oid| outbox.list.with_oid(*oid)) {
                 tracing::info!("table {} was dropped, and the others continue", table.name);
             }
@@ -248,7 +245,7 @@ pub(crate) async fn leave_rows(client: &Client, settings: &Settings, table: &Tab
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.
 pub(crate) async fn undecided(client: &Client, settings: &Settings) -> Result<Vec<(u32, String)>, QueryError> {
-    if !Schema::of(client).await?.has_table_lists {
+    if !stored_state::is_set_up(client).await? {
         return Ok(Vec::new());
     }
     query::read(client, WHAT).all(statement!(table_list, undecided), &[&settings.postgres.outbox_name()]).await

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::slot;
 use crate::diagnosis::Diagnosis;
 use crate::postgres::{Client, QueryError, query};
-use crate::stored_state::Schema;
+use crate::stored_state;
 use crate::units::Lsn;
 
 const WHAT: &str = "walpost.take_overs";
@@ -116,7 +116,7 @@ pub(crate) async fn read(client: &Client, outbox_name: &str, system_identifier: 
 }
 
 async fn read_any(client: &Client, outbox_name: &str) -> Result<Option<TakeOver>, QueryError> {
-    if !Schema::of(client).await?.has_take_overs {
+    if !stored_state::is_set_up(client).await? {
         return Ok(None);
     }
     query::read(client, WHAT).json(statement!(take_over, read), &[&outbox_name]).await
@@ -136,8 +136,5 @@ pub(crate) async fn abandon(client: &Client, outbox_name: &str) -> Result<Vec<St
 
 /// Removes the record during a teardown.
 pub(crate) async fn forget(client: &Client, outbox_name: &str) -> Result<(), QueryError> {
-    if Schema::of(client).await?.has_take_overs {
-        query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox_name]).await?;
-    }
-    Ok(())
+    query::write(client, WHAT).execute(statement!(take_over, forget), &[&outbox_name]).await.map(drop)
 }

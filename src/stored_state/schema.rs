@@ -1,142 +1,127 @@
-//! What the schema `walpost` of one database can store. A release must work with the schema of any earlier one, until
-//! its owner runs `walpost setup`.
-//!
-//! Each capability depends only on the objects of the format that introduced it. A later format adds capabilities and
-//! extends `has_additions`, and never changes the condition of another capability.
+//! Checks the format of the schema `walpost` and the role's privileges on it. walpost works with one format, and only
+//! `walpost setup` upgrades an earlier one. The check reads the system catalogs, so it needs no privileges and waits for
+//! no lock.
 
-use crate::postgres::{Client, QueryError, query};
+use crate::diagnosis::Diagnosis;
+use crate::postgres::{Client, QueryError, grants_command, query};
 
-/// The tables and the columns on which a capability depends.
-const TABLES: &[&str] = &[
-    "checkpoint",
-    "parked_messages",
-    "shards",
-    "first_rows",
-    "earlier_rows",
-    "backlogs",
-    "receipts",
-    "definitions",
-    "take_overs",
-    "last_rows",
+const WHAT: &str = "the tables of schema walpost";
+const READ_AND_WRITE: &str = "SELECT INSERT UPDATE DELETE";
+
+/// The tables of format 6. Each has the columns that an earlier format lacks, and the privileges that a relay needs.
+const TABLES: &[(&str, &str, &str)] = &[
+    ("checkpoint", "leader_status notes", READ_AND_WRITE),
+    ("schema_version", "", "SELECT"),
+    ("parked_messages", "row_identity", READ_AND_WRITE),
+    ("first_rows", "id_column", READ_AND_WRITE),
+    ("backlogs", "", READ_AND_WRITE),
+    ("receipts", "", READ_AND_WRITE),
+    ("unsent_messages", "row_identity", READ_AND_WRITE),
+    ("definitions", "", READ_AND_WRITE),
+    ("take_overs", "", READ_AND_WRITE),
+    ("table_lists", "", READ_AND_WRITE),
+    ("joining_rows", "", ""),
+    ("last_rows", "", READ_AND_WRITE),
 ];
-const COLUMNS: &[&str] = &["leader_status", "id_column"];
 
-/// What the session's role can do with `walpost.receipts`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ReceiptAccess {
-    /// An earlier release set up the schema, so the table does not exist.
-    #[default]
+/// The state of the schema `walpost`, for the role that has read it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Schema {
     Missing,
-    NotWritable,
-    Writable,
+    /// A table or a column is missing, as in the formats of releases 0.1.0 and 0.2.0.
+    Outdated,
+    /// The role lacks `USAGE` on the schema.
+    Hidden,
+    /// The role lacks these privileges on this table, and perhaps others.
+    Restricted {
+        table: String,
+        privileges: Vec<String>,
+    },
+    Usable,
 }
 
-/// The capabilities of the schema, for the role that has read them. A schema that does not exist has none.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Schema {
-    pub has_parked_messages: bool,
-    /// The table of shards is created when an outbox is first sharded, which can happen while a relay runs. This
-    /// capability must therefore come from [`Schema::read`].
-    pub has_shards: bool,
-    pub has_intervals: bool,
-    /// Only release 0.1.0 has created `walpost.earlier_rows`.
-    pub has_earlier_rows: bool,
-    pub has_pre_slot_rows: bool,
-    pub has_leader_status: bool,
-    pub has_definitions: bool,
-    pub receipts: ReceiptAccess,
-    /// Whether parked and unsent messages have a row identity, and an interval names its column.
-    pub has_identities: bool,
-    pub has_take_overs: bool,
-    /// Whether the checkpoint has notes, and each table a last row. An automatic recovery needs both.
-    pub has_notes: bool,
-    /// Whether tables can come and go while a relay runs.
-    pub has_table_lists: bool,
-    /// Whether the role can store the gap of one table.
-    pub allows_gaps: bool,
-    /// Whether the schema has everything that a relay would add by itself.
-    pub has_additions: bool,
-    /// Whether the schema has everything that `walpost setup` would add.
-    pub is_complete: bool,
-}
-
-/// One table of the schema, as the catalogs describe it.
-struct OwnTable {
-    name: String,
-    /// Whether the role may use the schema.
-    is_visible: bool,
-    may_insert: bool,
-    is_writable: bool,
-    columns: Vec<String>,
-}
+/// A table's name, whether it has its columns, whether the role may use the schema, and the privileges that it lacks.
+type FoundTable = (String, bool, bool, Vec<String>);
 
 impl Schema {
-    /// Returns the capabilities that this connection has read. It reads them again only while `walpost setup` or a
-    /// `GRANT` can still add one, and after a statement has failed.
-    pub async fn of(client: &Client) -> Result<Schema, QueryError> {
-        match client.remembered::<Schema>() {
-            Some(schema) if schema.is_complete && schema.allows_gaps => Ok(schema),
-            _ => Schema::read(client).await,
-        }
-    }
-
-    /// Reads the capabilities anew. It queries only the system catalogs, so it needs no privileges and waits for no lock.
     pub async fn read(client: &Client) -> Result<Schema, QueryError> {
-        let catalogs = query::read(client, "the tables of schema walpost");
-        let rows = catalogs.all(statement!(schema, tables), &[&TABLES, &COLUMNS]).await?;
-        let table = |(name, is_visible, may_insert, is_writable, columns)| OwnTable {
-            name,
-            is_visible,
-            may_insert,
-            is_writable,
-            columns,
-        };
-        let schema = Schema::from_tables(&Vec::from_iter(rows.into_iter().map(table)));
-        client.remember(schema);
-        Ok(schema)
-    }
-
-    fn from_tables(tables: &[OwnTable]) -> Schema {
-        let find = |name: &str| tables.iter().find(|table| table.name == name);
-        let visible = |name: &str| find(name).filter(|table| table.is_visible);
-        let has_table = |name: &str| visible(name).is_some();
-        let has_column =
-            |table: &str, column: &str| find(table).is_some_and(|table| table.columns.iter().any(|it| it == column));
-
-        let receipts = match visible("receipts") {
-            None => ReceiptAccess::Missing,
-            Some(table) if table.is_writable => ReceiptAccess::Writable,
-            Some(_) => ReceiptAccess::NotWritable,
-        };
-        let may_park = visible("parked_messages").is_some_and(|table| table.may_insert);
-        let has_leader_status = has_column("checkpoint", "leader_status");
-        // These are the last column of `sql/013_added_columns.sql`, and the last table of `sql/015_table_lists.sql`.
-        let has_identities = has_column("first_rows", "id_column");
-        let has_format_6 = has_table("last_rows");
-        let has_take_overs = has_table("take_overs");
-        let has_additions = has_format_6;
-        Schema {
-            has_parked_messages: has_table("parked_messages"),
-            has_shards: has_table("shards"),
-            has_intervals: has_table("first_rows"),
-            has_earlier_rows: has_table("earlier_rows"),
-            has_pre_slot_rows: has_table("backlogs"),
-            has_leader_status,
-            has_definitions: has_table("definitions"),
-            receipts,
-            has_identities,
-            has_take_overs,
-            has_notes: has_format_6,
-            has_table_lists: has_format_6,
-            allows_gaps: has_format_6 && receipts == ReceiptAccess::Writable && may_park,
-            has_additions,
-            is_complete: has_additions
-                && has_table("receipts")
-                && has_identities
-                && has_take_overs
-                && has_leader_status,
+        let names = Vec::from_iter(TABLES.iter().map(|table| table.0));
+        let columns = Vec::from_iter(TABLES.iter().map(|table| table.1));
+        let privileges = Vec::from_iter(TABLES.iter().map(|table| table.2));
+        let catalogs = query::read(client, WHAT);
+        let found: Vec<FoundTable> = catalogs.all(statement!(schema, tables), &[&names, &columns, &privileges]).await?;
+        if !found.iter().any(|(name, ..)| name == "checkpoint") {
+            return Ok(Schema::Missing);
         }
+        if found.len() < TABLES.len() || found.iter().any(|(_, has_columns, ..)| !has_columns) {
+            return Ok(Schema::Outdated);
+        }
+        for (table, _, has_usage, privileges) in found {
+            if !has_usage {
+                return Ok(Schema::Hidden);
+            }
+            if !privileges.is_empty() {
+                return Ok(Schema::Restricted { table, privileges });
+            }
+        }
+        Ok(Schema::Usable)
     }
+
+    /// Returns whether the schema has the current format, and the role may name its tables.
+    pub fn is_set_up(&self) -> bool {
+        matches!(self, Schema::Restricted { .. } | Schema::Usable)
+    }
+
+    /// Explains why a relay cannot use the schema, and names the owner's command.
+    pub fn problem(&self) -> Option<Diagnosis> {
+        let command = grants_command();
+        let as_owner = format!("run `{command}` as the owner of the table, with the relay's settings");
+        let (reason, remedy) = match self {
+            Schema::Usable => return None,
+            Schema::Missing => (
+                "the schema walpost, which holds the checkpoint, is not set up in this database".to_owned(),
+                format!("run `walpost setup`. If another role owns the table, run `{command}` as that role"),
+            ),
+            Schema::Outdated => ("the schema walpost is incomplete, or has an earlier format".to_owned(), as_owner),
+            Schema::Hidden => ("the role lacks USAGE on the schema walpost".to_owned(), as_owner),
+            Schema::Restricted { table, privileges } => {
+                (format!("the role lacks {} on walpost.{table}", privileges.join(", ")), as_owner)
+            }
+        };
+        Some(Diagnosis::new(reason, remedy))
+    }
+
+    /// Fails unless the role can read and write all stored state.
+    pub fn require_usable(&self) -> Result<(), QueryError> {
+        let Some(diagnosis) = self.problem() else { return Ok(()) };
+        let is_denied = matches!(self, Schema::Hidden | Schema::Restricted { .. });
+        Err(QueryError::UnusableSchema { diagnosis, is_denied })
+    }
+
+    /// Like [`Schema::require_usable`], for a caller that goes on to create a missing schema.
+    pub fn require_usable_or_missing(&self) -> Result<(), QueryError> {
+        if *self == Schema::Missing { Ok(()) } else { self.require_usable() }
+    }
+
+    /// Like [`Schema::require_usable`], for a command that only reads, and may therefore have a read-only role.
+    pub fn require_set_up(&self) -> Result<(), QueryError> {
+        if self.is_set_up() { Ok(()) } else { self.require_usable() }
+    }
+}
+
+/// Returns whether there is stored state to read, for the code that also runs before the setup. An earlier format is an
+/// error, because its state must not be ignored.
+pub(crate) async fn is_set_up(client: &Client) -> Result<bool, QueryError> {
+    let schema = Schema::read(client).await?;
+    if schema == Schema::Outdated {
+        schema.require_usable()?;
+    }
+    Ok(schema.is_set_up())
+}
+
+/// Returns whether the schema has a table that is not part of the format, and the role may name it.
+pub(crate) async fn has_table(client: &Client, name: &str) -> Result<bool, QueryError> {
+    query::read(client, WHAT).one(statement!(schema, has_table), &[&name]).await
 }
 
 #[cfg(test)]
@@ -144,68 +129,15 @@ mod tests {
     use super::*;
     use crate::stored_state::released;
 
-    /// Returns what the statement finds in a schema that a release has set up, for the owner.
-    fn tables_of(format: &str) -> Vec<OwnTable> {
-        let objects = Vec::from_iter(released::values(format)[0].text.split(' '));
-        let table = |name: &&str| {
-            let columns = COLUMNS.iter().filter(|column| objects.contains(&format!("{name}.{column}").as_str()));
-            let columns = columns.map(|column| (*column).to_owned()).collect();
-            OwnTable { name: (*name).to_owned(), is_visible: true, may_insert: true, is_writable: true, columns }
-        };
-        TABLES.iter().filter(|name| objects.contains(name)).map(table).collect()
-    }
-
-    /// A later format may make these schemas incomplete, but must leave them all of their other capabilities.
+    /// Otherwise, every installation would have to run `walpost setup` before it is updated.
     #[test]
-    fn a_released_schema_keeps_its_capabilities() {
-        let format_2 = Schema {
-            has_parked_messages: true,
-            has_intervals: true,
-            has_earlier_rows: true,
-            has_pre_slot_rows: true,
-            ..Schema::default()
-        };
-        let format_4 = Schema {
-            has_earlier_rows: false,
-            has_leader_status: true,
-            has_definitions: true,
-            receipts: ReceiptAccess::Writable,
-            ..format_2
-        };
-        let format_6 = Schema {
-            has_identities: true,
-            has_take_overs: true,
-            has_notes: true,
-            has_table_lists: true,
-            allows_gaps: true,
-            ..format_4
-        };
-        for (format, expected) in [("format_2", format_2), ("format_4", format_4), ("format_6", format_6)] {
-            let found = Schema::from_tables(&tables_of(format));
-            assert_eq!(Schema { has_additions: false, is_complete: false, ..found }, expected, "{format}");
+    fn the_check_requires_nothing_that_format_6_lacks() {
+        let released = Vec::from_iter(released::values("format_6")[0].text.split(' '));
+        for (table, columns, _) in TABLES {
+            assert!(released.contains(table), "{table}");
+            for column in columns.split_whitespace() {
+                assert!(released.contains(&format!("{table}.{column}").as_str()), "{table}.{column}");
+            }
         }
-    }
-
-    #[test]
-    fn only_the_latest_format_is_complete() {
-        let completeness = ["format_2", "format_4", "format_6"].map(|format| {
-            let schema = Schema::from_tables(&tables_of(format));
-            (schema.has_additions, schema.is_complete)
-        });
-        assert_eq!(completeness, [(false, false), (false, false), (true, true)]);
-        assert_eq!(Schema::from_tables(&[]), Schema::default());
-    }
-
-    #[test]
-    fn gaps_need_the_privileges_to_park_and_to_write_receipts() {
-        let without = |name: &str| {
-            let mut tables = tables_of("format_6");
-            let table = tables.iter_mut().find(|table| table.name == name).unwrap();
-            (table.may_insert, table.is_writable) = (false, false);
-            let schema = Schema::from_tables(&tables);
-            (schema.allows_gaps, schema.receipts)
-        };
-        assert_eq!(without("parked_messages"), (false, ReceiptAccess::Writable));
-        assert_eq!(without("receipts"), (false, ReceiptAccess::NotWritable));
     }
 }

@@ -14,7 +14,7 @@ use crate::store::definition::{self, DefinitionWriter};
 use crate::store::gaps;
 use crate::store::table_list::{self, RowRange, Watches, some_of};
 use crate::store::{checkpoint, interval, leader};
-use crate::stored_state::Schema;
+use crate::stored_state;
 
 /// The relay's control connection must not wait for a migration.
 const QUICK: &str = "SET LOCAL row_security = off; SET LOCAL lock_timeout = '100ms'";
@@ -38,21 +38,21 @@ pub(crate) async fn accept_unless_streaming(
     outbox: &Outbox,
     acceptor: Acceptor,
 ) -> Result<(), QueryError> {
+    if !stored_state::is_set_up(client).await? {
+        return Ok(());
+    }
     let name = &outbox.postgres.slot;
-    let schema = Schema::of(client).await?;
     let is_in_use = async || -> Result<bool, QueryError> {
         Ok(slot::facts(client, name).await?.is_some_and(|slot| slot.active)
             || leader::is_slot_reserved(client, name).await.unwrap_or(false))
     };
     let (deadline, mut was_in_use) = (Instant::now() + RELAY_NOTICES_WITHIN, false);
-    while let Some((first, change)) =
-        compare(client, version, schema, outbox).await?.filter(|it| !it.1.added().is_empty())
-    {
+    while let Some((first, change)) = compare(client, version, outbox).await?.filter(|it| !it.1.added().is_empty()) {
         let (is_in_use, is_late) = (is_in_use().await?, Instant::now() >= deadline);
         was_in_use |= is_in_use;
         // A relay releases the slot to accept a table. Only another relay can continue in its place.
         if !is_in_use && (!was_in_use || is_late || acceptor == Acceptor::Relay) {
-            return accept_change(client, version, schema, outbox, &first, &change, &[]).await.map(drop);
+            return accept_change(client, version, outbox, &first, &change, &[]).await.map(drop);
         }
         if is_late {
             break;
@@ -62,32 +62,29 @@ pub(crate) async fn accept_unless_streaming(
     Ok(())
 }
 
-/// Returns the first table and the change of the publication, if the outbox can gain tables and open gaps.
+/// Returns the first table and the change of the publication, if the outbox can gain tables.
 async fn compare(
     client: &Client,
     version: u32,
-    schema: Schema,
     outbox: &Outbox,
 ) -> Result<Option<(TableFacts, MemberChange)>, QueryError> {
-    if outbox.is_development || !outbox.kind().tables_can_change() || !schema.allows_gaps {
+    if outbox.is_development || !outbox.kind().tables_can_change() {
         return Ok(None);
     }
     let first = catalog::recorded_table(client, outbox).await?;
-    Ok(members::compare(client, version, schema, outbox, &first).await?.map(|change| (first, change)))
+    Ok(members::compare(client, version, outbox, &first).await?.map(|change| (first, change)))
 }
 
 /// Updates the checkpoint for the added tables, and for those that the settings have named late. Returns false if there
 /// are none, or if the publication has also changed in a way that can have cost rows. The caller must hold the slot.
 pub(crate) async fn accept(client: &Client, version: u32, outbox: &Outbox) -> Result<bool, QueryError> {
-    let schema = Schema::of(client).await?;
-    let Some((first, change)) = compare(client, version, schema, outbox).await? else { return Ok(false) };
-    accept_change(client, version, schema, outbox, &first, &change, &change.named_late()).await
+    let Some((first, change)) = compare(client, version, outbox).await? else { return Ok(false) };
+    accept_change(client, version, outbox, &first, &change, &change.named_late()).await
 }
 
 async fn accept_change(
     client: &Client,
     version: u32,
-    schema: Schema,
     outbox: &Outbox,
     first: &TableFacts,
     change: &MemberChange,
@@ -115,16 +112,16 @@ async fn accept_change(
     let Some(confirmed) = checkpoint.first(statement!(joining, lock_checkpoint), &[slot, &&*change.recorded]).await?
     else {
         // Another process may have accepted the tables.
-        return Ok(members::harmless_change(client, version, schema, outbox, first, &[]).await?.is_some());
+        return Ok(members::harmless_change(client, version, outbox, first, &[]).await?.is_some());
     };
     if !suits {
         return Ok(false);
     }
     if !table_list::follow(client, version, outbox, first, &added).await? {
         drop(transaction);
-        let now = members::compare(client, version, schema, outbox, first).await?;
+        let now = members::compare(client, version, outbox, first).await?;
         let Some(now) = now.filter(|now| now.current != change.current) else { return Ok(false) };
-        return Box::pin(accept_change(client, version, schema, outbox, first, &now, named_late)).await;
+        return Box::pin(accept_change(client, version, outbox, first, &now, named_late)).await;
     }
     let mut may_have_had_writers = false;
     for (InspectedTable { table, facts, .. }, rows) in tables.iter().zip(missed) {

@@ -24,7 +24,6 @@ use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::COMPARABLE;
 use crate::store::interval::{self, Interval};
-use crate::store::receipts::ReceiptAccess;
 use crate::store::shards::reopened;
 
 /// The rows of a table that the horizon can cover.
@@ -150,7 +149,6 @@ pub struct InspectedOutbox {
     /// The columns and expressions that have served as the message id.
     pub earlier_message_ids: Vec<String>,
     pub(crate) scope: HorizonScope,
-    pub receipts: ReceiptAccess,
 }
 
 /// The publication that one slot streams.
@@ -208,24 +206,22 @@ impl InspectedOutbox {
         condition: Option<&str>,
     ) -> Result<String, QueryError> {
         let mut conditions = vec!["true".to_owned()];
-        if self.receipts != ReceiptAccess::Missing {
-            let receipts = query::read(client, "walpost.receipts");
-            let lists: Vec<Vec<String>> =
-                receipts.all(statement!(receipts, witness_columns), &[&self.name, &self.table.oid]).await?;
-            for columns in lists {
-                let Some(mut witness) = self.witness(&columns) else { continue };
-                if let Some(condition) = condition {
-                    witness = format!("(CASE WHEN {condition} THEN {witness} END)");
-                }
-                let names: Vec<String> = columns.iter().map(|column| quote_literal(column)).collect();
-                let words = [
-                    ("outbox_name", &*quote_literal(&self.name)),
-                    ("outbox_oid", &format!("{}::oid", self.table.oid)),
-                    ("column_array", &format!("ARRAY[{}]::text[]", names.join(", "))),
-                    ("row_witness", &witness),
-                ];
-                conditions.push(fill(statement!(receipts, has_none), &words));
+        let receipts = query::read(client, "walpost.receipts");
+        let lists: Vec<Vec<String>> =
+            receipts.all(statement!(receipts, witness_columns), &[&self.name, &self.table.oid]).await?;
+        for columns in lists {
+            let Some(mut witness) = self.witness(&columns) else { continue };
+            if let Some(condition) = condition {
+                witness = format!("(CASE WHEN {condition} THEN {witness} END)");
             }
+            let names: Vec<String> = columns.iter().map(|column| quote_literal(column)).collect();
+            let words = [
+                ("outbox_name", &*quote_literal(&self.name)),
+                ("outbox_oid", &format!("{}::oid", self.table.oid)),
+                ("column_array", &format!("ARRAY[{}]::text[]", names.join(", "))),
+                ("row_witness", &witness),
+            ];
+            conditions.push(fill(statement!(receipts, has_none), &words));
         }
         Ok(conditions.join(" AND "))
     }

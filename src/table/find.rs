@@ -15,7 +15,6 @@ use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
 use crate::store::pre_slot_rows;
-use crate::store::receipts::ReceiptAccess;
 
 /// What Postgres knows about a row. None of it proves that its record is in Kafka.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -56,13 +55,10 @@ pub async fn rows(
     let before_slot = pre_slot_rows::read(client, &outbox.name, table.oid).await?.map(|rows| rows.condition());
     let before_interval =
         outbox.scope.first_id.as_ref().map(|(column, first)| format!("{} < {first}", quote_ident(column)));
-    let before_settings = match outbox.receipts {
-        ReceiptAccess::Writable => fill(
-            statement!(find, is_before_settings),
-            &[("outbox_name", &quote_literal(&outbox.name)), ("outbox_oid", &format!("{}::oid", table.oid))],
-        ),
-        _ => "true".to_owned(),
-    };
+    let before_settings = fill(
+        statement!(find, is_before_settings),
+        &[("outbox_name", &quote_literal(&outbox.name)), ("outbox_oid", &format!("{}::oid", table.oid))],
+    );
     let ordering = order::of_old_rows(client, table, mapping, &columns, condition).await?;
     let words = [
         ("outbox_messages", &*name),

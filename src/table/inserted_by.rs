@@ -22,7 +22,6 @@ use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::{COMPARABLE, SettledSnapshot};
 use crate::store::interval::integer_id;
-use crate::store::receipts::ReceiptAccess;
 use crate::stored_state::Schema;
 use crate::units::human_bytes;
 
@@ -106,9 +105,7 @@ impl TrustedColumn {
     ) -> Result<Option<TrustedColumn>, QueryError> {
         let table = &watch.table;
         let Some(column) = InsertedBy::read(client, table).await? else { return Ok(None) };
-        if Schema::of(client).await?.receipts != ReceiptAccess::Writable
-            || column.has_false_values(client, settings, table).await?
-        {
+        if column.has_false_values(client, settings, table).await? {
             return Ok(None);
         }
         let last_row = if let Some(last_row) = last_row { last_row } else { &watch.read(client).await? };
@@ -219,9 +216,6 @@ pub(super) async fn is_doubtful(
     mapping: &Mapping,
 ) -> Result<Option<String>, QueryError> {
     let Some(column) = InsertedBy::read(client, table).await? else { return Ok(None) };
-    if Schema::of(client).await?.receipts == ReceiptAccess::Missing {
-        return Ok(None);
-    }
     let id = integer_id(table, mapping).unwrap_or_else(|| "NULL".to_owned());
     let words = [
         ("outbox_name", &*quote_literal(settings.postgres.outbox_name())),
@@ -244,9 +238,7 @@ pub(crate) async fn full_scan(
     let column = InsertedBy::read(client, table).await?;
     let mut distrusted = None;
     if let Some(column) = &column {
-        if Schema::of(client).await?.receipts == ReceiptAccess::Writable
-            && column.has_false_values(client, settings, table).await?
-        {
+        if Schema::read(client).await? == Schema::Usable && column.has_false_values(client, settings, table).await? {
             distrusted = Some(column.sql());
         } else if column.is_indexed {
             return Ok(None);

@@ -23,7 +23,6 @@ use crate::sql::fill;
 use crate::store::definition::{self, DefinitionWriter, JoinRecord};
 use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, development, interval};
-use crate::stored_state::Schema;
 
 /// The schema and the name of the table that carries the rows.
 pub(crate) const CARRIER: (&str, &str) = ("walpost", "joining_rows");
@@ -273,10 +272,7 @@ pub(crate) async fn check(client: &Client, version: u32, inspected: &InspectedTa
         .or(joined.problem())
         .map_or(Ok(()), |why| Err(JoinError::Unsuitable(why)))?;
     let owns_table: bool = query::read(client, "the table").one(statement!(joining, is_owner), &[&facts.oid]).await?;
-    if !owns_table
-        || publication.as_ref().is_some_and(|publication| !publication.owned)
-        || !Schema::of(client).await?.has_table_lists
-    {
+    if !owns_table || publication.as_ref().is_some_and(|publication| !publication.owned) {
         return Err(JoinError::NotPermitted(Diagnosis::new(
             "only an owner can add a table to the publication",
             as_owner(),

@@ -24,7 +24,6 @@ use crate::postgres::query::{self, FromRow, Params, QueryError};
 use crate::sql::fill;
 use crate::store::pre_slot_rows;
 use crate::store::receipts::SettledRows;
-use crate::stored_state::Schema;
 
 /// A lookup must use the index even if the statistics show an empty table. It must not wait for a migration, which
 /// would delay the checkpoint, and which may itself be waiting for a recovery.
@@ -253,9 +252,9 @@ impl LastRowWatch {
     }
 }
 
-/// Reads the last row of each of a slot's tables. The result is empty if the schema cannot hold them.
+/// Reads the last row of each of a slot's tables.
 async fn stored(client: &Client, tables: &[LastRowWatch]) -> Result<Vec<Option<LastRow>>, QueryError> {
-    if tables.is_empty() || !Schema::of(client).await?.has_notes {
+    if tables.is_empty() {
         return Ok(Vec::new());
     }
     let oids = Vec::from_iter(tables.iter().map(|watch| watch.table.oid));

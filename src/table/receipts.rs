@@ -17,7 +17,7 @@ use crate::catalog::{self, RowAccessKind};
 use crate::postgres::query::{self, FromRow, Param, Params, QueryError};
 use crate::postgres::{Client, SqlError};
 use crate::sql::fill;
-use crate::store::receipts::{BATCH_ROWS, ReceiptAccess};
+use crate::store::receipts::BATCH_ROWS;
 
 const WHAT: &str = "walpost.receipts";
 
@@ -95,7 +95,7 @@ impl ReceiptScan {
         let marks = cleaner.is_some_and(|cleaner| cleaner.mode == CleanupMode::Mark);
         let stage = STAGES.get(self.stage).filter(|stage| !(marks && **stage == "marked"));
         let mut receipts: Vec<StoredReceipt> = Vec::new();
-        if let Some(stage) = stage.filter(|_| outbox.receipts != ReceiptAccess::Missing) {
+        if let Some(stage) = stage {
             let params: Params<'_> = &[&outbox.name, &outbox.table.oid, stage, &self.after, &(BATCH_ROWS as i64)];
             receipts = query::read(client, WHAT).all(statement!(receipts, next), params).await?;
         }
@@ -221,7 +221,7 @@ async fn apply(
             _ => removed.push(receipt.id),
         }
     }
-    if outbox.receipts == ReceiptAccess::Writable && removed.len() + marked.len() + waiting.len() > 0 {
+    if removed.len() + marked.len() + waiting.len() > 0 {
         query::write(client, WHAT).execute(statement!(receipts, advance), &[&removed, &marked, &waiting]).await?;
     }
     rows.commit(transaction).await?;
@@ -235,9 +235,6 @@ pub(crate) async fn pending(client: &Client, outbox_name: &str, tables: &[u32]) 
 
 /// Returns for how many seconds the oldest receipt has waited to be applied, or the oldest message has been parked.
 pub(crate) async fn oldest_wait(client: &Client, outbox: &InspectedOutbox) -> Result<f64, QueryError> {
-    if outbox.receipts != ReceiptAccess::Writable {
-        return Ok(0.0);
-    }
     let slots: Vec<&str> = outbox.publications.iter().map(|publication| publication.slot.as_str()).collect();
     query::read(client, WHAT).one(statement!(receipts, oldest_wait), &[&outbox.name, &outbox.table.oid, &slots]).await
 }

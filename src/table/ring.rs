@@ -20,7 +20,6 @@ use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;
-use crate::stored_state::Schema;
 
 mod stall;
 
@@ -255,7 +254,6 @@ impl Ring {
         let table = &cleaner.outbox.table;
         let name = &partition.name;
         let query = query::to(client, "empty", name);
-        let has_last_rows = Schema::of(client).await?.has_notes;
         let transaction = partitions::begin(client, table, name).await?;
         // Another process may have emptied the partition, and turned to it.
         if partition.receives(self.read_position(client).await?) {
@@ -265,19 +263,14 @@ impl Ring {
         if let Some(obstacle) = partitions::obstacle(client, cleaner, evidence, oid, &cleaner.is_due()).await? {
             return Ok(Some(obstacle));
         }
+        let outbox_oid = format!("{}::oid", table.oid);
+        let newest_file = fill(statement!(ring, newest_file), &[("outbox_oid", &outbox_oid)]);
+        let old_file: i64 = query.one(&newest_file, &[]).await?;
+        let words =
+            [("outbox_oid", &*outbox_oid), ("newest_file", &newest_file), ("old_file", &format!("{old_file}::int8"))];
+        let follow_file = fill(statement!(ring, follow_file), &words);
         // The locks must not last until a standby has confirmed the commit.
-        let mut statements = format!("SET LOCAL synchronous_commit = local; TRUNCATE {name}");
-        if has_last_rows {
-            let outbox_oid = format!("{}::oid", table.oid);
-            let newest_file = fill(statement!(ring, newest_file), &[("outbox_oid", &outbox_oid)]);
-            let old_file: i64 = query.one(&newest_file, &[]).await?;
-            let words = [
-                ("outbox_oid", &*outbox_oid),
-                ("newest_file", &newest_file),
-                ("old_file", &format!("{old_file}::int8")),
-            ];
-            statements += &format!("; {}", fill(statement!(ring, follow_file), &words));
-        }
+        let statements = format!("SET LOCAL synchronous_commit = local; TRUNCATE {name}; {follow_file}");
         transaction.commit_with(&statements).await.map_err(|source| query.failed(source))?;
         Ok(None)
     }

@@ -9,7 +9,6 @@ use crate::message::outbox::{Field, FieldReader};
 use crate::names::quote_literal;
 use crate::sql::fill;
 use crate::store::checkpoint::COMPARABLE;
-use crate::store::receipts::ReceiptAccess;
 
 /// A reason why a message is not in its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +26,6 @@ impl InspectedOutbox {
         let unsent = |operator| fill(statement!(unsent, unsent), &[("outbox_name", &outbox), ("is_like", operator)]);
         let queries = kinds.iter().map(|kind| match kind {
             UnsentKind::Parked => statement!(unsent, parked).to_owned(),
-            _ if self.receipts == ReceiptAccess::Missing => statement!(unsent, none).to_owned(),
             UnsentKind::Withheld => unsent("<>"),
             UnsentKind::Discarded => unsent("="),
         });

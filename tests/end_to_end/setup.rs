@@ -8,6 +8,7 @@ mod migration;
 mod neighbors;
 mod poolers;
 mod preconditions;
+mod stored_state;
 mod providers;
 mod remedies;
 mod setup_and_teardown;

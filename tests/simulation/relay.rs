@@ -21,7 +21,7 @@ use walpost::relay::session::{
 use walpost::relay::shutdown::Shutdown;
 use walpost::status::{State as RelayState, Telemetry};
 use walpost::store::checkpoint::{LastHolderState, ReplaceableCheckpoint};
-use walpost::store::receipts::{ReceiptAccess, ReceiptQueue, ReceiptStore};
+use walpost::store::receipts::{ReceiptQueue, ReceiptStore};
 use walpost::units::Lsn;
 
 use crate::control::SimulatedControl;
@@ -135,11 +135,7 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
         resume_state: ResumeState::new(format!("process {number}")),
         shutdown: Shutdown::when(stopped),
         pause: PAUSE.0,
-        receipts: ReceiptStore {
-            outbox_name: NAME.to_owned(),
-            access: ReceiptAccess::Writable,
-            queue: ReceiptQueue::default(),
-        },
+        receipts: ReceiptStore { outbox_name: NAME.to_owned(), queue: ReceiptQueue::default() },
         world,
         number,
         outbox,
@@ -378,15 +374,7 @@ impl RelayProcess {
         let identity = &again.identity;
         let checkpoint = again.checkpoint.as_ref();
         let now = Instant::now();
-        self.resume_state.begin(&AcquiredSlot {
-            identity,
-            checkpoint,
-            has_checkpoint_table: true,
-            same_history,
-            epoch,
-            confirmed,
-            now,
-        });
+        self.resume_state.begin(&AcquiredSlot { identity, checkpoint, same_history, epoch, confirmed, now });
         let holder = self.resume_state.holder().to_owned();
         if checkpoint.is_some_and(|checkpoint| {
             checkpoint.state == LastHolderState::Streaming && checkpoint.holder != Some(holder.clone().into())
@@ -444,7 +432,7 @@ impl RelayProcess {
             quiet_until: self.resume_state.quiet_until(Instant::now()),
             goal: Default::default(),
             tables: KnownTables::of(&self.outbox, [&walsender::outbox_table()]),
-            queues: Some(queues),
+            queues,
             parked_first: self.resume_state.parked_first(),
             receipts: ReceiptIssuer::new(&self.outbox, &self.receipts, Vec::new()),
         })

@@ -17,7 +17,7 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
     assert_eq!(
         names(&before),
         [
-            ("rights.checkpoint", CheckSeverity::Warn),
+            ("rights.checkpoint", CheckSeverity::Fail),
             ("table.exists", CheckSeverity::Fail),
             ("publication.exists", CheckSeverity::Fail),
             ("slot.position", CheckSeverity::Fail)
@@ -79,7 +79,7 @@ async fn doctor_tells_a_role_without_privileges_what_to_grant() {
     assert_eq!(of("connection.replication").outcome, CheckSeverity::Fail);
     assert!(of("rights.replication").remedy.contains("ALTER ROLE walpost_sql_patient REPLICATION"));
     assert_eq!(of("rights.table").outcome, CheckSeverity::Warn);
-    assert_eq!(of("rights.checkpoint").outcome, CheckSeverity::Warn);
+    assert_eq!(of("rights.checkpoint").outcome, CheckSeverity::Fail);
     database.sql("ALTER ROLE walpost_sql_patient REPLICATION").await;
     database.setup(SetupArgs { grants: Some("walpost_sql_patient".into()), ..SetupArgs::default() }).await;
     // Another role's logical client, which has no slot yet, is not a standby.

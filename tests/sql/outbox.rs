@@ -15,7 +15,7 @@ use walpost::operations::outbox;
 use walpost::postgres::Connector;
 use walpost::store::parked::{ParkedStore, RetryBatchResults};
 use walpost::store::parked_queues::{ParkedMessage, ParkingCause, StreamPosition};
-use walpost::store::receipts::{ReceiptAccess, ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
+use walpost::store::receipts::{ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
 use walpost::table::cleanup::{Cleaner, CleanupMode};
 use walpost::units::Lsn;
 
@@ -121,7 +121,7 @@ impl TestOutbox {
     }
 
     fn receipts(&self) -> ReceiptStore {
-        ReceiptStore { outbox_name: self.slot.clone(), access: ReceiptAccess::Writable, queue: ReceiptQueue::default() }
+        ReceiptStore { outbox_name: self.slot.clone(), queue: ReceiptQueue::default() }
     }
 
     async fn parking(&self) -> ParkedStore {

@@ -1,22 +1,32 @@
-//! When a connection reads the capabilities of the schema `walpost`.
+//! The check of the format of the schema `walpost`, and of the privileges on it.
 
-use walpost::store::checkpoint;
+use walpost::commands::setup::SetupArgs;
 use walpost::stored_state::Schema;
 
 use crate::database::{TestDatabase, create_table};
 
 #[tokio::test]
-async fn a_connection_reads_a_complete_schema_once_until_a_statement_fails() {
-    let db = TestDatabase::new("schema_read_once").await;
-    assert_eq!(Schema::of(&db.client).await.unwrap(), Schema::default());
+async fn the_check_finds_each_kind_of_problem_and_setup_repairs_it() {
+    let database = TestDatabase::new("schema_check").await;
+    database.sql("DROP ROLE IF EXISTS walpost_sql_checked; CREATE ROLE walpost_sql_checked LOGIN PASSWORD 'x'").await;
+    let relay = database.as_role("walpost_sql_checked").await;
+    assert_eq!(Schema::read(&relay).await.unwrap(), Schema::Missing);
+    database.setup(create_table()).await;
+    assert_eq!(Schema::read(&relay).await.unwrap(), Schema::Hidden);
 
-    db.setup(create_table()).await;
-    let complete = Schema::of(&db.client).await.unwrap();
-    assert!(complete.is_complete && complete.allows_gaps, "a setup is noticed: {complete:?}");
-
-    db.sql("DROP SCHEMA walpost CASCADE").await;
-    assert_eq!(Schema::of(&db.client).await.unwrap(), complete, "the catalogs are not read again");
-    checkpoint::end(&db.client, &db.slot).await.unwrap_err();
-    assert_eq!(Schema::of(&db.client).await.unwrap(), Schema::default());
-    db.clean_up().await;
+    let grants = SetupArgs { grants: Some("walpost_sql_checked".into()), ..SetupArgs::default() };
+    let restricted = Schema::Restricted { table: "receipts".into(), privileges: vec!["DELETE".into()] };
+    database.setup(grants.clone()).await;
+    for (damage, expected) in [
+        ("REVOKE DELETE ON walpost.receipts FROM walpost_sql_checked", restricted),
+        ("DROP TABLE walpost.last_rows", Schema::Outdated),
+        ("ALTER TABLE walpost.checkpoint DROP notes", Schema::Outdated),
+    ] {
+        database.sql(damage).await;
+        assert_eq!(Schema::read(&relay).await.unwrap(), expected, "{damage}");
+        database.setup(grants.clone()).await;
+        assert_eq!(Schema::read(&relay).await.unwrap(), Schema::Usable, "{damage}");
+    }
+    database.sql("DROP OWNED BY walpost_sql_checked").await;
+    database.clean_up().await;
 }

@@ -246,15 +246,14 @@ async fn a_role_that_cannot_create_the_publication_gets_a_remedy() {
     assert_eq!(error.kind(), FailureKind::NotPermitted, "{error:?}");
     assert!(error.to_string().contains("--print"), "{error}");
     assert_eq!(database.slot_at().await, None);
-    // After the owner has created the publication, `setup` succeeds and reports that gap detection is off.
+    // After the owner has created the publication, the missing schema still keeps `setup` from creating the slot.
     database.sql(include_str!("../../sql/010_publication.sql")).await;
-    Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
+    let error = Setup { client: &client, args: &SetupArgs::default(), out: &mut out }
         .one_slot(&Outbox::declared(&database.settings()), None)
         .await
-        .unwrap();
-    let said = String::from_utf8(out).unwrap();
-    assert!(said.contains("gap detection is off"), "{said}");
-    assert!(database.slot_at().await.is_some());
+        .unwrap_err();
+    assert!(error.to_string().contains("--grants"), "{error}");
+    assert_eq!(database.slot_at().await, None);
     database.clean_up().await;
 }
 

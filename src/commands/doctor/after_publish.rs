@@ -36,7 +36,7 @@ pub(super) async fn check(session: &SqlSession, table: &Table) -> Option<CheckRe
 async fn check_modes(session: &SqlSession, table: &Table, modes: &[CleanupMode]) -> Result<String, String> {
     let mut table_name = String::new();
     for mode in modes {
-        let cleaner = outbox::usable_cleaner(session, table, *mode).await.map_err(|error| error.to_string())?;
+        let cleaner = outbox::cleaner(session, table, *mode).await.map_err(|error| error.to_string())?;
         table_name = cleaner.outbox.table.sql();
         if !cleaner.is_permitted(session).await.map_err(|error| error.text())? {
             return Err(format!("the role lacks the privilege to {} {table_name}", mode.verb()));

@@ -14,6 +14,7 @@ use crate::config::{AutoRecover, Outbox, Settings};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::recovery::automatic;
 use crate::store::{gaps, notes};
+use crate::stored_state::Schema;
 use crate::table::{inserted_by, order};
 use crate::units::Lsn;
 
@@ -68,7 +69,7 @@ pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>
 /// Checks whether the relay would recover a lost slot by itself, with the same logic as `run`.
 async fn recovery(input: &FailoverInput<'_>) -> CheckResult {
     let name = "slot.recovery";
-    match automatic::obstacle(input.session, input.inspection.schema, input.outbox).await {
+    match automatic::obstacle(input.session, input.outbox).await {
         Ok(None) => CheckResult::ok(
             name,
             "a relay that has streamed from this slot recovers by itself if the slot is invalidated or lost in a failover",
@@ -109,7 +110,7 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
             CheckResult::warn(name, scan.reason, "after a lost slot, nothing is published until then", scan.remedy)
         });
     }
-    if input.inspection.schema.allows_gaps
+    if input.inspection.schema == Schema::Usable
         && let Some(problem) = gaps::problem(&gaps::list(session, &input.outbox.postgres.slot).await?)
     {
         let why = "the table's new rows are parked, and all tables stop when parking is full";
@@ -126,7 +127,7 @@ pub(crate) async fn note_recovery(input: &FailoverInput<'_>, position: &mut Chec
         && let Ok(note) = notes::read::<RecoveryNote>(session, &outbox.postgres.slot, RecoveryNote::KEY).await
         && let Ok(address) = connector.address_digest()
         && let Ok(Some(_)) = auto_recovery::cause(&history, outbox.auto_recover, note.as_ref(), &address)
-        && let Ok(None) = automatic::obstacle(session, inspection.schema, outbox).await
+        && let Ok(None) = automatic::obstacle(session, outbox).await
     {
         position.remedy.insert_str(0, "a running relay recovers by itself, or its status says why not; otherwise, ");
     }

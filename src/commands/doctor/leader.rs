@@ -19,13 +19,7 @@ pub(super) fn check(leader: &LeaderStatus) -> CheckResult {
     }
     match leader.state {
         Some(_) => CheckResult::ok(NAME, leader.to_string()),
-        None => CheckResult::skip(
-            NAME,
-            format!(
-                "{leader}: the relay has just started or runs an earlier release, or `walpost setup` has not been run \
-                 since the upgrade"
-            ),
-        ),
+        None => CheckResult::skip(NAME, format!("{leader}: the relay has just started")),
     }
 }
 

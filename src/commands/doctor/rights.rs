@@ -5,23 +5,21 @@ use super::CheckResult;
 use super::connection::ReplicationResult;
 use crate::catalog::provider::Provider;
 use crate::catalog::server::RoleFacts;
-use crate::diagnosis::ErrorChainText as _;
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::names::quote_ident;
 use crate::postgres::{ErrorKind, QueryError, grants_command_for};
+use crate::stored_state::Schema;
 
 pub(crate) fn checks(
     role: &RoleFacts,
     provider: Provider,
     replication: &ReplicationResult,
+    schema: &Schema,
     checkpoint_error: Option<&QueryError>,
 ) -> Vec<CheckResult> {
     let mut checks = vec![replicate(role, provider, replication)];
     checks.extend(read_table(role));
-    checks.push(checkpoint(role, checkpoint_error));
-    // The checkpoint check already reports a missing schema.
-    if checkpoint_error.is_none() {
-        checks.push(park(role));
-    }
+    checks.push(stored_state(schema, checkpoint_error));
     checks
 }
 
@@ -84,48 +82,17 @@ fn read_table(role: &RoleFacts) -> Option<CheckResult> {
     ))
 }
 
-fn checkpoint(role: &RoleFacts, checkpoint_error: Option<&QueryError>) -> CheckResult {
+/// Applies the relay's own check of the schema `walpost`.
+pub(super) fn stored_state(schema: &Schema, checkpoint_error: Option<&QueryError>) -> CheckResult {
     let name = "rights.checkpoint";
-    let off = "without the checkpoint, gap detection is off";
     let why = "the relay will not start";
-    let grants = format!("run `{}` as the owner of the schema walpost", grants_command_for(&role.name));
+    if let Some(Diagnosis { reason, remedy }) = schema.problem() {
+        return CheckResult::fail(name, reason, why, remedy);
+    }
     match checkpoint_error {
-        None => match role.checkpoint_missing.as_deref() {
-            None | Some([]) => CheckResult::ok(name, "walpost.checkpoint can be read and written"),
-            Some(missing) => CheckResult::warn(
-                name,
-                format!("the role lacks {} on walpost.checkpoint", missing.join(", ")),
-                off,
-                grants,
-            ),
-        },
-        Some(QueryError::NotSetUp { .. }) => {
-            CheckResult::warn(name, "there is no walpost.checkpoint in this database", off, "run `walpost setup`")
-        }
-        Some(error @ QueryError::NotPermitted { .. }) => CheckResult::warn(
-            name,
-            error.text(),
-            off,
-            format!("{grants}. If the relay has already run, stop it first, and add `--accept-gap`"),
-        ),
+        None => CheckResult::ok(name, "the tables of the schema walpost can be read and written"),
         Some(error @ QueryError::Unversioned) => CheckResult::fail(name, error.text(), why, "run `walpost setup`"),
         Some(error) => CheckResult::fail(name, error.text(), why, "fix the error above"),
-    }
-}
-
-fn park(role: &RoleFacts) -> CheckResult {
-    let name = "rights.parked";
-    let off = "a message that cannot be sent stops the relay, because it cannot be parked";
-    let grants = format!("run `{}` as the owner of the schema walpost", grants_command_for(&role.name));
-    match role.parked_missing.as_deref() {
-        Some([]) => CheckResult::ok(name, "walpost.parked_messages can be read and written"),
-        Some(missing) => CheckResult::warn(
-            name,
-            format!("the role lacks {} on walpost.parked_messages", missing.join(", ")),
-            off,
-            grants,
-        ),
-        None => CheckResult::warn(name, "there is no table walpost.parked_messages", off, "run `walpost setup`"),
     }
 }
 
@@ -145,8 +112,6 @@ mod tests {
             replication_member: false,
             table_schema_usage: Some(true),
             table_select: Some(true),
-            checkpoint_missing: Some(Vec::new()),
-            parked_missing: Some(Vec::new()),
         }
     }
 
@@ -157,7 +122,7 @@ mod tests {
     }
 
     fn outcome(role: &RoleFacts, name: &str) -> (CheckSeverity, String) {
-        let checks = checks(role, Provider::Owner, &tried(), None);
+        let checks = checks(role, Provider::Owner, &tried(), &Schema::Usable, None);
         let check = checks.into_iter().find(|check| check.name == name).unwrap();
         (check.outcome, format!("{} {}", check.saw, check.remedy))
     }
@@ -175,21 +140,15 @@ mod tests {
         let (outcome_, text) = outcome(&RoleFacts { table_select: Some(false), ..role() }, "rights.table");
         assert_eq!(outcome_, CheckSeverity::Warn);
         assert!(text.contains("--grants Relay`"), "{text}");
-        let missing = RoleFacts { checkpoint_missing: Some(vec!["UPDATE".into()]), ..role() };
-        let (outcome_, text) = outcome(&missing, "rights.checkpoint");
-        assert_eq!(outcome_, CheckSeverity::Warn);
-        assert!(text.contains("lacks UPDATE"), "{text}");
-        assert_eq!(outcome(&role(), "rights.checkpoint").0, CheckSeverity::Ok);
-        assert_eq!(outcome(&role(), "rights.parked").0, CheckSeverity::Ok);
-        for (missing, word) in [(Some(vec!["INSERT".into()]), "lacks INSERT"), (None, "there is no table")] {
-            let (outcome_, text) = outcome(&RoleFacts { parked_missing: missing, ..role() }, "rights.parked");
-            assert!(outcome_ == CheckSeverity::Warn && text.contains(word), "{text}");
-        }
     }
 
     #[test]
     fn table_privileges_are_not_checked_without_a_table() {
         let none = RoleFacts { table_schema_usage: None, table_select: None, ..role() };
-        assert!(checks(&none, Provider::Owner, &tried(), None).iter().all(|check| check.name != "rights.table"));
+        assert!(
+            checks(&none, Provider::Owner, &tried(), &Schema::Usable, None)
+                .iter()
+                .all(|check| check.name != "rights.table")
+        );
     }
 }

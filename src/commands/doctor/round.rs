@@ -16,6 +16,7 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::polled_rows;
 use crate::store::{self, definition, parked, pre_slot_rows};
+use crate::stored_state::Schema;
 use crate::table::polling_relay::{skipped_backfill, unmarked_rows};
 
 pub(super) async fn run(
@@ -25,6 +26,10 @@ pub(super) async fn run(
     subject: Subject<'_>,
     replication: &ReplicationResult,
 ) -> Result<ServerCheckResults, QueryError> {
+    if Schema::read(session).await? == Schema::Outdated {
+        let skipped = CheckResult::skip("postgres", "the other Postgres checks need the current format");
+        return Ok(vec![rights::stored_state(&Schema::Outdated, None), skipped].into());
+    }
     let table = &match subject {
         Subject::Slot | Subject::Shard => definition::apply(session, settings).await?.reference_table(),
         Subject::Table(table) => definition::apply_to_table(session, table).await?,
@@ -54,7 +59,8 @@ pub(super) async fn run(
     let mut checks =
         connection::checks(&connector.describe(), session.target(), &link, &inspection.identity, replication);
     checks.extend(server_checks);
-    checks.extend(rights::checks(&role, server.provider(), replication, inspection.checkpoint_error.as_ref()));
+    let Inspection { schema, checkpoint_error, .. } = &inspection;
+    checks.extend(rights::checks(&role, server.provider(), replication, schema, checkpoint_error.as_ref()));
 
     let scope = Scope::of(subject, &table.outbox, &server, &inspection);
     let mapped = inspection.table().map(|facts| columns::mapped_columns(table, facts));
@@ -246,7 +252,7 @@ impl Round<'_> {
     }
 
     async fn check_cleanup(&mut self) {
-        if self.scope.tries_cleanup() {
+        if self.scope.tries_cleanup() && self.inspection.schema == Schema::Usable {
             self.checks.extend(after_publish::check(self.session, self.table).await);
         }
         if self.scope.checks_marks()

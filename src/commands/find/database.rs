@@ -26,8 +26,6 @@ use crate::status::LeaderStatus;
 use crate::store::leader;
 use crate::store::notes::{self, Note};
 use crate::store::parked_overview::ROUTE;
-use crate::store::receipts::ReceiptAccess;
-use crate::stored_state::Schema;
 use crate::table::creation_time::Readings;
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
 use crate::table::evidence::created_at;
@@ -108,7 +106,7 @@ async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFac
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
     let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None, topics: BTreeSet::new() };
     for shard in &shards::of(session, outbox).await? {
-        let database = inspect(session, shard).await?.permitted()?;
+        let database = inspect(session, shard).await?;
         database.require_table(outbox)?;
         let slot = &shard.postgres.slot;
         match database.verdict(shard, None) {
@@ -258,9 +256,6 @@ impl Findings {
                     ..Event::default()
                 });
             }
-        }
-        if Schema::of(session).await?.receipts == ReceiptAccess::Missing {
-            return Ok(());
         }
         for event in
             self.events.iter_mut().filter(|it| it.row.as_ref().is_some_and(|row| row.is_discarded || row.is_withheld))

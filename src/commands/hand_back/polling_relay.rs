@@ -21,7 +21,7 @@ pub(super) async fn cleaner(session: &SqlSession, table: &Table) -> Fallible<Cle
         check_mark(session, table).await?;
     }
     let (mode, setting) = if deletes { (CleanupMode::DELETE_ALL, "delete") } else { (CleanupMode::Mark, "mark") };
-    let cleaner = outbox::usable_cleaner(session, table, mode).await?;
+    let cleaner = outbox::cleaner(session, table, mode).await?;
     if !cleaner.is_permitted(session).await? {
         let reason = format!("this role lacks the privilege to {} {}", mode.verb(), cleaner.outbox.table.sql());
         let remedy = format!("run `WALPOST_AFTER_PUBLISH={setting} {}` as the owner", grants_command());

@@ -4,7 +4,7 @@ use std::io::Write;
 
 use serde_json::json;
 
-use super::{correction, json_of, missing, named};
+use super::{correction, json_of, named};
 use crate::commands::Console;
 use crate::config::Settings;
 use crate::failure::Fallible;
@@ -32,7 +32,7 @@ pub(super) async fn print_json(
     limit: i64,
     out: &mut Console<'_>,
 ) -> Fallible {
-    let found = parked::list(session, slots, all, limit).await.map_err(missing)?;
+    let found = parked::list(session, slots, all, limit).await?;
     let messages = Vec::from_iter(found.iter().map(json_of));
     Ok(writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?)
 }
@@ -47,9 +47,9 @@ pub(super) async fn print_text(
     out: &mut Console<'_>,
 ) -> Fallible {
     let (found, topics) = if all {
-        (parked::list(session, slots, true, limit).await.map_err(missing)?, Vec::new())
+        (parked::list(session, slots, true, limit).await?, Vec::new())
     } else {
-        let unsendable = parked_overview::unsendable(session, slots, limit).await.map_err(missing)?;
+        let unsendable = parked_overview::unsendable(session, slots, limit).await?;
         (unsendable, parked_overview::awaited_topics(session, slots).await?)
     };
     if found.is_empty() && topics.is_empty() {

@@ -91,7 +91,7 @@ impl<'a> RowSender<'a> {
         let source = ValidatedTable::new(table, facts, &relation)?;
         if self.is_evidence {
             let policy = ReceiptPolicy::read(session, table, facts, publication.row_filter()).await?;
-            self.publisher.keep_receipts(session, table, vec![Arc::new(policy)]).await?;
+            self.publisher.keep_receipts(session, table, vec![Arc::new(policy)]);
         }
         Ok(OpenTable { part, relation, source })
     }

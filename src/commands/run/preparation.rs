@@ -55,6 +55,10 @@ impl SetupHook for Preparation {
         telemetry: &'a Telemetry,
     ) -> LocalBoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
+            if let Err(error) = self.check_schema(session).await {
+                self.look(Some(session)).await;
+                return Err(blocked(error, &self.settings.postgres.slot));
+            }
             let result = if self.settings.is_development {
                 require_development_database(session, &self.settings).await?;
                 self.follow_reset(session, kafka_cluster, telemetry).await
@@ -81,6 +85,15 @@ impl Preparation {
             without_tables: None,
             has_streamed: false,
         }
+    }
+
+    /// Fails if an existing schema cannot be used, after `--setup` has upgraded it.
+    async fn check_schema(&self, client: &SqlSession) -> Fallible {
+        if !self.sets_up && !self.settings.is_development {
+            return Ok(Schema::read(client).await?.require_usable_or_missing()?);
+        }
+        let args = &SetupArgs { at_start: true, ..SetupArgs::default() };
+        Setup { client, args, out: &mut WriteToLogAdapter::default() }.upgrade_schema(&self.settings).await
     }
 
     async fn prepare_ordinary(&mut self, session: &SqlSession, telemetry: &Telemetry) -> Fallible {
@@ -201,7 +214,7 @@ impl Preparation {
         telemetry: &Telemetry,
     ) -> Fallible {
         let outbox = &definition::apply(session, &self.settings).await?;
-        let mut database = inspect(session, outbox).await?.permitted()?;
+        let mut database = inspect(session, outbox).await?;
         database.require_table(outbox)?;
         require_free(database.slot.as_ref())?;
         if let ResumeVerdict::Refused(why) = database.verdict(outbox, None) {
@@ -226,16 +239,15 @@ impl Preparation {
                 tracing::info!("the database has been reset, so walpost discards its slot and its parked messages");
                 slot::drop(session, &outbox.postgres.slot).await?;
             }
-            development::forget(session, database.schema, &outbox.postgres.slot).await?;
+            if database.schema.is_set_up() {
+                development::forget(session, &outbox.postgres.slot).await?;
+            }
             self.sets_up = true;
         }
         if self.sets_up {
             self.set_up(session).await?;
         }
-        if !development::note(session, Schema::of(session).await?, outbox).await? {
-            self.sets_up = true;
-            return refuse("--dev needs the schema walpost", "connect as the owner of the database");
-        }
+        development::note(session, outbox).await?;
         let outbox = &definition::apply(session, &self.settings).await?;
         let tables = catalog::inspect_tables(session, session.server_version(), outbox.tables()).await?;
         first_rows::publish(session, outbox, &tables, RowRange::Unmarked, telemetry).await
@@ -307,6 +319,9 @@ fn blocked(error: Failure, slot: &str) -> StartBlocked {
     let holder = error.cause().map(|it: &RelayLacksTableError| &it.holder);
     if let Some(holder) = holder.or(error.cause().map(|it: &SlotInUseError| &it.holder)) {
         return slot_in_use(slot, holder);
+    }
+    if let Some(QueryError::UnusableSchema { diagnosis, is_denied }) = error.cause() {
+        return StartBlocked::by_schema(diagnosis.clone(), *is_denied);
     }
     match error.kind() {
         _ if matches!(error.cause(), Some(QueryError::TooManyTables)) => StartBlocked::Refused(error.diagnosis),

@@ -33,9 +33,6 @@ impl Setup<'_> {
             }
         }
         let out = &mut self.out;
-        if !matches!(checkpoint::schema_version(client).await, Ok(Some(_))) {
-            return Ok(());
-        }
         refuse_if(definition::store(client, table, &facts, DefinitionWriter::Setup).await?)?;
         if let Err(error) = interval::begin(client, table, &facts, &mapping).await {
             writeln!(

@@ -9,12 +9,18 @@ use crate::postgres::{Client, query};
 use crate::store::checkpoint;
 use crate::store::new_tables::{self, RowsBeforeSlot};
 use crate::store::shard_layout::ShardSlot;
+use crate::stored_state::Schema;
 use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
 impl Setup<'_> {
     /// Sets up the outbox, with all its shards.
     pub async fn run(&mut self, settings: &Settings) -> Fallible {
+        if !self.args.print {
+            self.upgrade_schema(settings).await?;
+        } else if Schema::read(self.client).await? == Schema::Outdated {
+            return self.print_upgrade(settings).await;
+        }
         let created = self.tables_to_create(settings).await?;
         if (self.args.accept_gap || self.args.takes_over.is_some()) && !self.args.print {
             new_tables::forget_outbox(self.client, settings).await?;

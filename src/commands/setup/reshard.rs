@@ -197,10 +197,6 @@ impl Setup<'_> {
     /// Creates the outbox table if requested, the schema `walpost`, and the table of shards.
     async fn prepare_schema(&mut self, outbox: &Outbox) -> Fallible<TableFacts> {
         let only = &sharded_table(outbox)?;
-        if let Some(gap) = stranger_tables::list(self.client, outbox).await?.first() {
-            let reason = format!("the slot cannot be sharded while it holds the rows of {}", gap.details.table_name);
-            return refuse(reason, format!("run `walpost parked show {}`, and follow its remedy", gap.id));
-        }
         let mut database = inspect(self.client, outbox).await?;
         if database.version < COLUMN_LISTS {
             let reason = format!("PostgreSQL {} does not support row filters", database.version / 10_000);
@@ -211,6 +207,10 @@ impl Setup<'_> {
             self.args.plan(only, &database, None)?.steps.iter().filter(|step| step.kind == SetupObjectKind::Schema)
         {
             self.run_step(step, None).await?;
+        }
+        if let Some(gap) = stranger_tables::list(self.client, outbox).await?.first() {
+            let reason = format!("the slot cannot be sharded while it holds the rows of {}", gap.details.table_name);
+            return refuse(reason, format!("run `walpost parked show {}`, and follow its remedy", gap.id));
         }
         steps::make_shards_table(self.client).await?;
         Ok(table)

@@ -28,7 +28,7 @@ impl Setup<'_> {
         let table = outbox.only_table().map_or_else(|| "the tables".to_owned(), |only| only.own.name);
         if let Some(existing) = &database.slot {
             if !recreate {
-                let is_foreign = database.checkpoint.is_none() && !database.is_forbidden();
+                let is_foreign = database.checkpoint.is_none();
                 let state = if is_foreign { "adopted unchanged" } else { "exists" };
                 let lsn = existing.confirmed_flush_lsn.unwrap_or_default();
                 writeln!(out, "slot {name}: {state}; it streams from {lsn}")?;

@@ -42,40 +42,35 @@ pub struct ListChange {
 pub struct ListWatch {
     outbox: Arc<Outbox>,
     joiner: Joiner,
-    has_receipts: bool,
-    /// The open gaps, or `None` if the session cannot park.
-    gaps: Option<Vec<Gap>>,
+    /// The open gaps.
+    gaps: Vec<Gap>,
     /// The number of checks that must look for new gaps. An added table can appear one check before its gap.
     gap_checks: u8,
     stored_at: Instant,
 }
 
 impl ListWatch {
-    pub fn new(outbox: Arc<Outbox>, joiner: Joiner, has_receipts: bool) -> ListWatch {
-        joiner.set_tables(outbox.clone());
-        ListWatch { outbox, joiner, has_receipts, gaps: None, gap_checks: 2, stored_at: Instant::now() }
-    }
-
     /// `gaps` must have been read before the session's queues.
-    pub(crate) fn with_gaps(self, gaps: Option<Vec<Gap>>) -> ListWatch {
-        ListWatch { gaps, ..self }
+    pub fn new(outbox: Arc<Outbox>, joiner: Joiner, gaps: Vec<Gap>) -> ListWatch {
+        joiner.set_tables(outbox.clone());
+        ListWatch { outbox, joiner, gaps, gap_checks: 2, stored_at: Instant::now() }
     }
 
     /// Returns whether a table has a gap for which the session would not hold back its rows.
     pub(super) async fn has_new_gap(&mut self, session: &SqlSession) -> Result<bool, QueryError> {
-        let Some(known) = self.gaps.as_mut().filter(|known| self.gap_checks > 0 || !known.is_empty()) else {
+        if self.gap_checks == 0 && self.gaps.is_empty() {
             return Ok(false);
-        };
+        }
         self.gap_checks = self.gap_checks.saturating_sub(1);
         let open = within_scan(session, gaps::list(session, &self.outbox.postgres.slot)).await?;
-        let tables: HashSet<u32> = known.iter().map(|gap| gap.details.table_oid).collect();
+        let tables: HashSet<u32> = self.gaps.iter().map(|gap| gap.details.table_oid).collect();
         let has_new = open.iter().any(|gap| !tables.contains(&gap.details.table_oid));
-        *known = open;
+        self.gaps = open;
         Ok(has_new)
     }
 
     pub(super) fn problem(&self) -> TableProblem {
-        self.joiner.problem().or_else(|| Some((State::Stalled, gaps::problem(self.gaps.as_ref()?)?)))
+        self.joiner.problem().or_else(|| Some((State::Stalled, gaps::problem(&self.gaps)?)))
     }
 
     /// Returns the settings with the current list.
@@ -101,7 +96,7 @@ impl ListWatch {
         };
         let changed =
             catalog::inspect_tables(session, session.server_version(), outbox.tables_where(has_changed)).await?;
-        let policies = if self.has_receipts { ReceiptPolicy::read_all(session, &changed).await? } else { Vec::new() };
+        let policies = ReceiptPolicy::read_all(session, &changed).await?;
         self.outbox = outbox.clone();
         self.gap_checks = 2;
         self.joiner.set_tables(outbox.clone());

@@ -6,7 +6,7 @@ use super::database::{
 };
 use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
 use super::shutdown_watch::ShutdownWatch;
-use super::{APPLICATION_NAME, ControlContext, ListWatch, OptionalCheckpointWriter, TableNews};
+use super::{APPLICATION_NAME, ControlContext, ListWatch, TableNews};
 use crate::catalog::fingerprint::StoredFingerprint;
 use crate::catalog::lineage::{self, Lineage};
 use crate::catalog::{self, DatabaseIdentity, slot, synchronous};
@@ -15,8 +15,8 @@ use crate::names::TableName;
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::vanished_row;
-use crate::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
-use crate::store::parked::{self, ActionableMessage, ParkedSize, ParkedStore, RequestWatch, RetryBatchResults};
+use crate::store::checkpoint::{self, CheckpointOutcome};
+use crate::store::parked::{self, ActionableMessage, ParkedSize, RequestWatch, RetryBatchResults};
 use crate::store::parked_queues::{OrderingScope, ParkedMessage};
 use crate::store::receipts::SettledRows;
 use crate::store::{leader, shard_layout};
@@ -39,13 +39,6 @@ impl PostgresControl {
         &self.context.outbox.postgres.slot
     }
 
-    fn writer(&self) -> Option<&CheckpointWriter> {
-        match &self.context.checkpointing {
-            OptionalCheckpointWriter::Enabled(writer) => Some(writer),
-            OptionalCheckpointWriter::Disabled { .. } => None,
-        }
-    }
-
     /// Returns whether only dropped or added tables caused this outcome, and the checkpoint has now followed them.
     async fn has_followed_tables(&self, session: &SqlSession, outcome: &CheckpointOutcome) -> Answer<bool> {
         if !matches!(outcome, CheckpointOutcome::FingerprintChanged { .. }) {
@@ -53,13 +46,6 @@ impl PostgresControl {
         }
         let outbox = self.context.list.as_ref().map_or(&*self.context.outbox, ListWatch::outbox);
         Ok(within(follow(session, outbox, &self.context.recorded_table)).await?)
-    }
-}
-
-fn parked_store(context: &ControlContext) -> &ParkedStore {
-    match &context.parked {
-        Some(store) => store,
-        None => unreachable!("a session without a table for parked messages makes no request about them"),
     }
 }
 
@@ -77,9 +63,7 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn make_durable(&self, session: &SqlSession) -> Answer<()> {
-        if self.writer().is_some() {
-            within(checkpoint::make_durable(session, self.context.outbox.postgres.wait_until_visible)).await?;
-        }
+        within(checkpoint::make_durable(session, self.context.outbox.postgres.wait_until_visible)).await?;
         Ok(())
     }
 
@@ -88,9 +72,6 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn position(&self, session: &SqlSession) -> Answer<Result<Option<Lsn>, CheckpointLost>> {
-        if self.writer().is_none() {
-            return Ok(Ok(None));
-        }
         match within(checkpoint::read(session, self.slot())).await {
             Err(error @ QueryError::NotSetUp { .. }) if self.context.outbox.is_development => {
                 Ok(Err(CheckpointLost(error.text())))
@@ -104,23 +85,16 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn receipts_filled(&self) {
-        match &self.context.receipts {
-            Some(receipts) => receipts.queue.filled().await,
-            None => std::future::pending().await,
-        }
+        self.context.receipts.queue.filled().await;
     }
 
     async fn write_settled(&mut self, session: &SqlSession) -> Answer<()> {
-        Ok(self.context.notes.write_with_receipts(session, self.context.receipts.as_ref()).await?)
+        Ok(self.context.notes.write_with_receipts(session, &self.context.receipts).await?)
     }
 
     async fn write_checkpoint(&self, session: &SqlSession, lsn: Lsn) -> Answer<CheckpointOutcome> {
-        let Some(writer) = self.writer() else {
-            let (outcome, _) = self.compare(session).await?;
-            return Ok(outcome);
-        };
         loop {
-            let outcome = within(writer.record(session, lsn)).await?;
+            let outcome = within(self.context.writer.record(session, lsn)).await?;
             // The statement has waited for a transaction that changed both the publication and the checkpoint.
             let was_overtaken = matches!(outcome, CheckpointOutcome::Behind { recorded } if recorded <= lsn);
             if !was_overtaken && !self.has_followed_tables(session, &outcome).await? {
@@ -130,9 +104,7 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn sign_off(&self, session: &SqlSession) -> Answer<()> {
-        if let Some(writer) = self.writer() {
-            within(writer.sign_off(session)).await?;
-        }
+        within(self.context.writer.sign_off(session)).await?;
         Ok(())
     }
 
@@ -154,7 +126,7 @@ impl ControlDatabase for PostgresControl {
         messages: &[ParkedMessage],
     ) -> Answer<Result<(ParkedSize, Lsn), CheckpointLost>> {
         self.parked_requests.on_parking(messages);
-        match within(parked_store(&self.context).park(session, messages)).await {
+        match within(self.context.parked.park(session, messages)).await {
             Err(error @ QueryError::Superseded(_)) => Ok(Err(CheckpointLost(error.text()))),
             parked => Ok(Ok(parked?)),
         }
@@ -162,7 +134,7 @@ impl ControlDatabase for PostgresControl {
 
     async fn resolved(&mut self, session: &SqlSession, skipped_topics: &[String]) -> Answer<Vec<ActionableMessage>> {
         self.parked_requests.skip(skipped_topics);
-        Ok(self.parked_requests.resolved(session, parked_store(&self.context)).await?)
+        Ok(self.parked_requests.resolved(session, &self.context.parked).await?)
     }
 
     async fn settle(
@@ -170,34 +142,21 @@ impl ControlDatabase for PostgresControl {
         session: &SqlSession,
         outcome: &RetryBatchResults,
     ) -> Answer<(ParkedSize, Vec<OrderingScope>)> {
-        let receipts = self.context.receipts.as_ref();
-        let (gone, empty) = within(parked_store(&self.context).settle(session, outcome, receipts)).await?;
+        let receipts = Some(&self.context.receipts);
+        let (gone, empty) = within(self.context.parked.settle(session, outcome, receipts)).await?;
         self.parked_requests.on_settled(outcome, &empty);
         Ok((gone, empty))
     }
 
     async fn parked_size(&self, session: &SqlSession) -> Answer<ParkedSize> {
-        match &self.context.parked {
-            Some(store) => Ok(parked::within_scan(session, parked::size(session, &store.slot)).await?),
-            None => Ok(ParkedSize::default()),
-        }
+        Ok(parked::within_scan(session, parked::size(session, self.slot())).await?)
     }
 
     async fn compare(&self, session: &SqlSession) -> Answer<(CheckpointOutcome, String)> {
-        match &self.context.checkpointing {
-            OptionalCheckpointWriter::Enabled(writer) => loop {
-                let (outcome, now) = within(writer.look(session)).await?;
-                if !self.has_followed_tables(session, &outcome).await? {
-                    return Ok((outcome, now));
-                }
-            },
-            OptionalCheckpointWriter::Disabled { publication, schema, table, fingerprint, version } => {
-                let now = within(catalog::fingerprint(session, *version, publication, schema, table)).await?;
-                if now == *fingerprint {
-                    return Ok((CheckpointOutcome::Done, now));
-                }
-                let recorded = fingerprint.as_str().into();
-                Ok((CheckpointOutcome::FingerprintChanged { recorded, now: now.clone() }, now))
+        loop {
+            let (outcome, now) = within(self.context.writer.look(session)).await?;
+            if !self.has_followed_tables(session, &outcome).await? {
+                return Ok((outcome, now));
             }
         }
     }
@@ -234,18 +193,14 @@ impl ControlDatabase for PostgresControl {
 
     async fn explain_change(&self, session: &SqlSession, stored: &StoredFingerprint, now: &str) -> FingerprintChange {
         let ControlContext { outbox, recorded_table, .. } = &self.context;
-        if self.writer().is_some()
-            && let Some(reason) = harmless_reason(session, outbox, recorded_table.oid, stored, now).await
-        {
+        if let Some(reason) = harmless_reason(session, outbox, recorded_table.oid, stored, now).await {
             return FingerprintChange::Routine(reason);
         }
         FingerprintChange::MayOmitRows(publication_changed(stored, now))
     }
 
     async fn mark_changed(&self, session: &SqlSession, stored: &StoredFingerprint) -> Answer<()> {
-        if self.writer().is_some() {
-            within(checkpoint::mark_changed(session, self.slot(), stored, None)).await?;
-        }
+        within(checkpoint::mark_changed(session, self.slot(), stored, None)).await?;
         Ok(())
     }
 
@@ -273,11 +228,9 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn write_status(&mut self, session: &SqlSession) -> Answer<()> {
-        if self.writer().is_some() {
-            let ControlContext { notes, status, outbox, .. } = &mut self.context;
-            within(notes.write(session, &SettledRows::default())).await?;
-            within(status.poll(session, &outbox.postgres.slot)).await?;
-        }
+        let ControlContext { notes, status, outbox, .. } = &mut self.context;
+        within(notes.write(session, &SettledRows::default())).await?;
+        within(status.poll(session, &outbox.postgres.slot)).await?;
         Ok(())
     }
 

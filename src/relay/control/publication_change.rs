@@ -9,7 +9,6 @@ use crate::postgres::query::within;
 use crate::postgres::{QueryError, SqlSession};
 use crate::store::table_list::{self, some_of};
 use crate::store::{checkpoint, owner};
-use crate::stored_state::Schema;
 use crate::table::added_entries;
 
 /// Updates the checkpoint for the tables that have come or gone. Returns false if rows may be missing.
@@ -27,10 +26,8 @@ pub(super) async fn record_ancestor(
     slot: &str,
     ancestor: &TableName,
 ) -> Result<Diagnosis, QueryError> {
-    match checkpoint::read(session, slot).await {
-        Ok(Some(stored)) => _ = checkpoint::mark_changed(session, slot, &stored.fingerprint, None).await?,
-        Err(error) if !error.is_absent() => return Err(error),
-        _ => {}
+    if let Some(stored) = checkpoint::read(session, slot).await? {
+        checkpoint::mark_changed(session, slot, &stored.fingerprint, None).await?;
     }
     let change = PublicationChange::Ancestor;
     Ok(Diagnosis {
@@ -47,8 +44,7 @@ pub(super) async fn harmless_reason(
     recorded: &StoredFingerprint,
     now: &str,
 ) -> Option<String> {
-    let has_new_owner = async { owner::has_changed(session, Schema::of(session).await?, outbox).await };
-    if within(has_new_owner).await.unwrap_or(false) {
+    if within(owner::has_changed(session, outbox)).await.unwrap_or(false) {
         return Some("the publication has a new owner".to_owned());
     }
     if !only_name_differs(recorded, now) {

@@ -9,16 +9,12 @@ use crate::postgres::{Client, QueryError};
 use crate::relay::phantoms::TopicNoteWriter;
 use crate::store::notes;
 use crate::store::receipts::{ReceiptStore, SettledRows};
-use crate::stored_state::Schema;
 use crate::table::last_row::{self, LastRowWatch};
 
 /// Writes the notes of one session.
 pub struct RecoveryNoteWriter {
-    /// The note that is still to be written. It waits if the column is missing, which `walpost setup` may add at any
-    /// time.
+    /// The note that is still to be written.
     unwritten: Option<RecoveryNote>,
-    /// The schema as it was at the last attempt to write that note.
-    schema: Schema,
     slot: String,
     tables: Vec<LastRowWatch>,
     topics: TopicNoteWriter,
@@ -33,7 +29,6 @@ impl RecoveryNoteWriter {
     ) -> RecoveryNoteWriter {
         RecoveryNoteWriter {
             unwritten: Some(RecoveryNote { address, attempts: None }),
-            schema: Schema::default(),
             topics,
             slot: outbox.postgres.slot.clone(),
             tables: tables.iter().map(|inspected| LastRowWatch::new(&inspected.table, &inspected.facts)).collect(),
@@ -49,9 +44,8 @@ impl RecoveryNoteWriter {
     pub(super) async fn write_with_receipts(
         &mut self,
         client: &Client,
-        receipts: Option<&ReceiptStore>,
+        receipts: &ReceiptStore,
     ) -> Result<(), QueryError> {
-        let Some(receipts) = receipts else { return Ok(()) };
         let settled = receipts.queue.take_settled();
         within(self.write(client, &settled)).await?;
         within(receipts.write(client, settled)).await
@@ -60,14 +54,13 @@ impl RecoveryNoteWriter {
     /// Notes that this relay is streaming, unless that is already done, and stores these last rows.
     pub(super) async fn write(&mut self, client: &Client, settled: &SettledRows) -> Result<(), QueryError> {
         if let Some(note) = &self.unwritten {
-            self.schema = Schema::of(client).await?;
-            if !notes::write(client, self.schema, &self.slot, RecoveryNote::KEY, note).await? {
+            if !notes::write(client, &self.slot, RecoveryNote::KEY, note).await? {
                 return Ok(());
             }
             self.unwritten = None;
             last_row::expect_cleanup(client, &mut self.tables).await?;
         }
-        self.topics.write(client, self.schema, &self.slot).await?;
+        self.topics.write(client, &self.slot).await?;
         last_row::store(client, &mut self.tables, settled).await
     }
 }

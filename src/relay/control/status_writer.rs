@@ -6,7 +6,6 @@ use std::sync::Arc;
 use crate::postgres::{Client, QueryError};
 use crate::status::{State, Telemetry};
 use crate::store::leader::{self, LeaderReport};
-use crate::stored_state::Schema;
 
 /// Publishes the state of the leader in its checkpoint, and skips the write if nothing has changed.
 pub struct StatusWriter {
@@ -14,13 +13,11 @@ pub struct StatusWriter {
     holder: String,
     http: Option<SocketAddr>,
     written: Option<LeaderReport>,
-    /// Whether a write failed because the column is missing. `walpost setup` may add it at any time.
-    lacks_column: bool,
 }
 
 impl StatusWriter {
     pub fn new(telemetry: Arc<Telemetry>, holder: &str, http: Option<SocketAddr>) -> StatusWriter {
-        StatusWriter { telemetry, holder: holder.to_owned(), http, written: None, lacks_column: false }
+        StatusWriter { telemetry, holder: holder.to_owned(), http, written: None }
     }
 
     pub(super) async fn poll(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
@@ -39,15 +36,7 @@ impl StatusWriter {
         if matches!(state, State::Starting | State::Standby) || self.written.as_ref() == Some(&report) {
             return Ok(());
         }
-        if self.lacks_column && !Schema::of(client).await?.has_leader_status {
-            return Ok(());
-        }
         match leader::write(client, slot, &self.holder, &report).await {
-            // undefined_column
-            Err(error) if error.sqlstate() == Some("42703") => {
-                self.lacks_column = true;
-                return Ok(());
-            }
             // data_exception: the database's encoding cannot hold the text, so a retry would fail too.
             Err(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => {
                 let report = LeaderReport {

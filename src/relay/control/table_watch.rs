@@ -15,8 +15,6 @@ use crate::postgres::{Client, QueryError, query};
 use crate::relay::receipts::ReceiptPolicy;
 use crate::status::{Telemetry, WarningKind};
 use crate::store::interval;
-use crate::store::receipts::ReceiptAccess;
-use crate::stored_state::Schema;
 use crate::table::polling_relay::{MarkProbe, still_running};
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
@@ -146,7 +144,7 @@ impl TableWatch {
             self.telemetry.show_warning(WarningKind::EarlyRows, &warning);
         }
         table.check_updates(client, &self.telemetry).await?;
-        if table.kind == RelationKind::Partitioned && Schema::of(client).await?.receipts == ReceiptAccess::Writable {
+        if table.kind == RelationKind::Partitioned {
             table.check_partitions(client, outbox.postgres.outbox_name()).await?;
         }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{ControlConnectionEvent, ControlContext, OptionalCheckpointWriter, ReplicationCheck};
+use super::{ControlConnectionEvent, ControlContext, ReplicationCheck};
 use crate::catalog::{self, DatabaseIdentity, subtransactions};
 use crate::config::{Outbox, WaitUntilVisible};
 use crate::diagnosis::ErrorChainText as _;
@@ -41,7 +41,6 @@ pub(super) struct TransactionWorker {
     server: DatabaseIdentity,
     outbox: Arc<Outbox>,
     recorded_table: u32,
-    has_checkpoint: bool,
     tables_can_join: bool,
     session: Option<SqlSession>,
 }
@@ -53,7 +52,6 @@ impl TransactionWorker {
             server: context.server.clone(),
             outbox: context.outbox.clone(),
             recorded_table: context.recorded_table.oid,
-            has_checkpoint: matches!(context.checkpointing, OptionalCheckpointWriter::Enabled(_)),
             tables_can_join: context.list.is_some(),
             session: None,
         }
@@ -106,7 +104,7 @@ impl TransactionWorker {
         };
         let answer = match question {
             TransactionQuestion::Snapshot(_, committed) => {
-                let slot = self.has_checkpoint.then_some(self.outbox.postgres.slot.as_str());
+                let slot = &self.outbox.postgres.slot;
                 snapshot(&session, slot, *committed).await.map(Ok).map(ControlConnectionEvent::Snapshot)
             }
             TransactionQuestion::RolledBack(of) => {
@@ -131,15 +129,13 @@ impl TransactionWorker {
 
 /// Takes a snapshot. A commit also becomes visible if its client gives up waiting for the standby. For a transaction that
 /// is old enough for that, this then waits for a later commit of its own.
-async fn snapshot(session: &SqlSession, slot: Option<&str>, committed: SystemTime) -> Result<Snapshot, QueryError> {
+async fn snapshot(session: &SqlSession, slot: &str, committed: SystemTime) -> Result<Snapshot, QueryError> {
     let server = query::read(session, "a snapshot");
     let due_ms = (committed + MAY_BE_CANCELLED_AFTER).duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64;
     let (ParsedText(mut snapshot), is_due): (ParsedText<Snapshot>, bool) =
         within(server.one(statement!(server, snapshot), &[&due_ms])).await?;
     // This has no timeout, because an abandoned session would keep waiting on the server.
-    if let Some(slot) = slot.filter(|_| is_due)
-        && let Some(own) = server.first(statement!(checkpoint, touch), &[&slot]).await?
-    {
+    if is_due && let Some(own) = server.first(statement!(checkpoint, touch), &[&slot]).await? {
         snapshot.add(own);
     }
     Ok(snapshot)

@@ -15,7 +15,6 @@ use crate::postgres::{Client, ConnectError, Connector, QueryError};
 use crate::status::metrics::OTHER;
 use crate::store::definition::JoinRecord;
 use crate::store::failovers::{self, Failover, FailoverHistory};
-use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 const SURVIVING_IDS_MAX: usize = 100_000;
@@ -73,7 +72,7 @@ pub(crate) async fn query(
 /// Returns the message ids in the tables that had not joined at the fork. They may have joined in the lost WAL.
 async fn surviving_ids(client: &Client, outbox: &Outbox, fork: Lsn) -> Result<HashSet<String>, QueryError> {
     let mut ids = HashSet::new();
-    let joined = JoinRecord::read_all(client, Schema::of(client).await?, outbox).await?;
+    let joined = JoinRecord::read_all(client, outbox).await?;
     let tables = outbox.tables_where(|table| {
         matches!(table.state, TableState::Waiting(_)) || joined.get(&table.oid).is_some_and(|it| it.position >= fork)
     });

@@ -12,7 +12,6 @@ use crate::postgres::{Client, QueryError};
 use crate::status::Telemetry;
 use crate::status::metrics::{OTHER, TOPICS_MAX};
 use crate::store::notes::{self, Note};
-use crate::stored_state::Schema;
 
 /// Adds the topics of one session to the checkpoint's notes.
 pub struct TopicNoteWriter {
@@ -27,7 +26,7 @@ impl TopicNoteWriter {
     }
 
     /// Writes the notes if there is a new topic. `OTHER` stands for too many topics to list.
-    pub async fn write(&mut self, client: &Client, schema: Schema, slot: &str) -> Result<(), QueryError> {
+    pub async fn write(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
         let used = BTreeSet::from_iter(self.telemetry.metrics.published_by_topic().into_iter().map(|(topic, _)| topic));
         if used == self.written {
             return Ok(());
@@ -42,7 +41,7 @@ impl TopicNoteWriter {
                 all = BTreeSet::from([OTHER.to_owned()]);
             }
             if all != stored {
-                notes::write(client, schema, slot, note, &all).await?;
+                notes::write(client, slot, note, &all).await?;
             }
         }
         self.written = used;

@@ -203,7 +203,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             self.window.sink.freeze_all();
             let cause = match policy {
                 OnRouteError::Stop => "on_route_error is \"stop\"",
-                _ => "messages cannot be parked (`walpost doctor` explains why)",
+                _ => "this command cannot park messages",
             };
             self.stop(blocked.diagnosis_with(&format!("then {}, because {cause}", self.mode.restart())));
         } else if !self.park_topics(&refused) && !self.park_topics(&refused[..1]) {

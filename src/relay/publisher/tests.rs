@@ -22,7 +22,7 @@ fn for_each_source(configure: fn(&mut Settings), test: fn(&mut TestPublisher<'_>
         let mut sink = KafkaSink::start(outbox.settings()).unwrap();
         let mut router = Router::new(&outbox).unwrap();
         let mut tally = RowCounts::default();
-        let parking = ParkingBuffer::new(Some(ParkedQueues::default()));
+        let parking = ParkingBuffer::new(ParkedQueues::default());
         let mut publisher = Publisher::new(&outbox, &mut router, &mut sink, mode, &mut tally, parking, Lsn(1));
         publisher.window.tracker.begin(Lsn(9), SystemTime::now());
         test(&mut publisher);

@@ -53,8 +53,7 @@ pub struct SessionStart<S = Socket> {
     pub quiet_until: Option<tokio::time::Instant>,
     pub goal: SessionGoal,
     pub tables: KnownTables,
-    /// The parked queues, or None if parking is unavailable.
-    pub queues: Option<ParkedQueues>,
+    pub queues: ParkedQueues,
     /// Whether parked messages are retried before anything is read. That applies after the parking limits were
     /// reached, and with `--until-caught-up`.
     pub parked_first: bool,

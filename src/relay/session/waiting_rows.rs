@@ -26,7 +26,6 @@ use crate::status::Telemetry;
 use crate::store::parked::ParkedStore;
 use crate::store::parked_queues::StreamPosition;
 use crate::store::receipts::{ReceiptQueue, ReceiptStore};
-use crate::stored_state::Schema;
 use crate::units::{Lsn, counted};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
@@ -59,10 +58,9 @@ impl WaitingRowsPublisher<'_> {
     ) -> Result<(), CopiedSlotError> {
         let (client, outbox, telemetry) = (self.client, &**self.outbox, &*self.telemetry);
         let outbox_name = outbox.postgres.outbox_name().to_owned();
-        let receipts =
-            ReceiptStore { outbox_name, access: Schema::of(client).await?.receipts, queue: ReceiptQueue::default() };
+        let receipts = ReceiptStore { outbox_name, queue: ReceiptQueue::default() };
         let issuer = ReceiptIssuer::new(outbox, &receipts, receipt_policies(client, outbox, section).await?);
-        let parking = ParkingBuffer::new(Some(self.parked.load(client).await?.queues));
+        let parking = ParkingBuffer::new(self.parked.load(client).await?.queues);
         let epoch = self.parked.epoch.unsigned_abs();
         let mode = PublisherMode::CopiedSlot { epoch };
         let label =

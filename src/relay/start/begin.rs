@@ -9,12 +9,12 @@ use super::queues::SlowStart;
 use super::{SessionStarter, StartBlocked, StartPlan};
 use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{self, Inspection, TableFacts, synchronous};
-use crate::config::{Outbox, TableState};
+use crate::config::TableState;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{ConnectError, ErrorKind, QueryError, SqlSession};
 use crate::relay::control::{
-    ConnectorWatch, ControlConnection, ControlContext, ListWatch, OptionalCheckpointWriter, RecoveryNoteWriter,
-    ReplicationCheck, Scheduler, StatusWriter, TableWatch,
+    ConnectorWatch, ControlConnection, ControlContext, ListWatch, RecoveryNoteWriter, ReplicationCheck, Scheduler,
+    StatusWriter, TableWatch,
 };
 use crate::relay::ending::SessionGoal;
 use crate::relay::joiner::Joiner;
@@ -26,7 +26,7 @@ use crate::store::checkpoint::{self, CheckpointWriter};
 use crate::store::gaps::{self, Gap};
 use crate::store::parked::ParkedStore;
 use crate::store::parked_queues::ParkedQueues;
-use crate::store::receipts::{ReceiptAccess, ReceiptStore};
+use crate::store::receipts::ReceiptStore;
 use crate::store::table_list::{self, Watches};
 use crate::store::{development, owner, stranger_tables};
 
@@ -54,8 +54,7 @@ impl SessionStarter {
         let slow_start = SlowStart::of(self);
         let opening = self.open_stores(&control, &plan, &tables, epoch);
         let (stores, queues) = slow_start.during(opening, &mut stream).await?;
-        let issuer =
-            stores.receipts.as_ref().map(|store| ReceiptIssuer::new(&self.outbox, store, stores.policies.clone()));
+        let receipts = ReceiptIssuer::new(&self.outbox, &stores.receipts, stores.policies.clone());
         let recorded = plan.inspection.recorded.clone();
         let context = self.control_context(plan, stores)?;
         // These rows may belong to a history that this server does not have.
@@ -81,43 +80,34 @@ impl SessionStarter {
             queues,
             // A run that ends by itself must first carry out the stored requests to retry or discard.
             parked_first: self.resume_state.parked_first() || self.until_caught_up,
-            receipts: issuer.unwrap_or_default(),
+            receipts,
             topic_gate: self.topic_gate.clone(),
         })
     }
 
-    /// Signs on, and opens the tables of the schema `walpost`. Also returns the parked queues, if the session can park.
+    /// Signs on, and opens the tables of the schema `walpost`. Also returns the parked queues.
     async fn open_stores(
         &mut self,
         control: &SqlSession,
         plan: &StartPlan,
         tables: &KnownTables,
         epoch: i64,
-    ) -> Result<(SessionStores, Option<ParkedQueues>), StartBlocked> {
+    ) -> Result<(SessionStores, ParkedQueues), StartBlocked> {
         let inspection = &plan.inspection;
-        if inspection.checkpoint_error.is_some() {
-            self.has_gaps = false;
-            return Ok((SessionStores::without_schema(&self.outbox, inspection), None));
-        }
         let slot = self.outbox.postgres.slot.clone();
-        let gaps = if inspection.schema.allows_gaps { Some(gaps::list(control, &slot).await?) } else { None };
-        self.has_gaps = gaps.iter().flatten().any(|gap| !stranger_tables::is_stranger(gap, &self.outbox));
+        let gaps = gaps::list(control, &slot).await?;
+        self.has_gaps = gaps.iter().any(|gap| !stranger_tables::is_stranger(gap, &self.outbox));
         let writer = self.sign_on(control, inspection, epoch).await?;
         self.update_stored_state(control, inspection).await?;
 
         let system_identifier = inspection.identity.system_identifier.clone();
         let parked =
             ParkedStore { slot, system_identifier, epoch, holder: Some(self.resume_state.holder().to_owned()) };
-        let queues = self.parked_queues(control, inspection.schema_version, tables, &parked).await?;
-        let (receipts, policies) = self.receipts(control, inspection.schema.receipts, &plan.tables).await?;
-        let stores = SessionStores {
-            checkpointing: OptionalCheckpointWriter::Enabled(writer),
-            parked: queues.is_some().then_some(parked),
-            receipts: Some(receipts),
-            policies,
-            gaps,
-        };
-        Ok((stores, queues))
+        let queues = self.parked_queues(control, tables, &parked).await?;
+        let outbox_name = self.outbox.postgres.outbox_name().to_owned();
+        let receipts = ReceiptStore { outbox_name, queue: self.receipts.clone() };
+        let policies = ReceiptPolicy::read_all(control, &plan.tables).await?;
+        Ok((SessionStores { writer, parked, receipts, policies, gaps }, queues))
     }
 
     /// Makes this relay the holder of the checkpoint, unless that has changed since the inspection.
@@ -127,15 +117,12 @@ impl SessionStarter {
         inspection: &Inspection,
         epoch: i64,
     ) -> Result<CheckpointWriter, StartBlocked> {
-        let Inspection { version, schema, identity, recorded, checkpoint: found, .. } = inspection;
+        let Inspection { version, identity, recorded, checkpoint: found, .. } = inspection;
         let postgres = &self.outbox.postgres;
         let table = (recorded.schema.as_str(), recorded.name.as_str());
         let holder = self.resume_state.holder();
-        let mut writer = CheckpointWriter::new(*version, &postgres.publication, table, &postgres.slot, epoch, holder);
-        if schema.has_notes {
-            writer = writer.with_snapshots(*version);
-        }
-        self.phantoms.signed_on(control, *schema, &self.outbox, identity, found.as_ref(), epoch).await;
+        let writer = CheckpointWriter::new(*version, &postgres.publication, table, &postgres.slot, epoch, holder);
+        self.phantoms.signed_on(control, &self.outbox, identity, found.as_ref(), epoch).await;
         // This commit also flushes all earlier ones, including those of sessions that commit asynchronously.
         checkpoint::make_durable(control, postgres.wait_until_visible).await?;
         if !writer.sign_on(control, Some(&inspection.fingerprint)).await? {
@@ -146,9 +133,9 @@ impl SessionStarter {
 
     /// Stores what later sessions must know about this relay's settings and its publication.
     async fn update_stored_state(&self, control: &SqlSession, inspection: &Inspection) -> Result<(), QueryError> {
-        let (outbox, schema) = (&self.outbox, inspection.schema);
-        owner::remember(control, schema, outbox).await?;
-        development::note(control, schema, outbox).await?;
+        let outbox = &self.outbox;
+        owner::remember(control, outbox).await?;
+        development::note(control, outbox).await?;
         Watches::read(control, outbox).await?.store(control, outbox, true).await?;
         if inspection.checkpoint.is_none() {
             table_list::follow(control, inspection.version, outbox, &inspection.recorded, &[]).await?;
@@ -159,15 +146,12 @@ impl SessionStarter {
     /// Assembles the components that the control connection drives.
     fn control_context(&mut self, plan: StartPlan, stores: SessionStores) -> Result<ControlContext, StartBlocked> {
         let Inspection { version, identity, fingerprint, recorded, .. } = plan.inspection;
-        let SessionStores { checkpointing, parked, receipts, policies, gaps } = stores;
+        let SessionStores { writer, parked, receipts, policies, gaps } = stores;
         let (outbox, telemetry) = (&self.outbox, &self.telemetry);
         let mut list = None;
-        if let Some(receipts) = &receipts
-            && outbox.kind().tables_can_change()
-        {
+        if outbox.kind().tables_can_change() {
             let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), outbox.clone()));
-            let is_writable = receipts.access == ReceiptAccess::Writable;
-            list = Some(ListWatch::new(outbox.clone(), joiner.clone(), is_writable).with_gaps(gaps));
+            list = Some(ListWatch::new(outbox.clone(), joiner.clone(), gaps));
         }
         let address = self.connector.address_digest().map_err(ConnectError::from)?;
         let topics = TopicNoteWriter::new(outbox, telemetry.clone());
@@ -176,7 +160,7 @@ impl SessionStarter {
             server: identity,
             replication_check: ReplicationCheck::new(version, &outbox.postgres.publication, &recorded, fingerprint),
             recorded_table: recorded,
-            checkpointing,
+            writer,
             parked,
             receipts,
             tables: TableWatch::new(outbox, &plan.tables, &policies, telemetry.clone()),
@@ -202,24 +186,10 @@ impl SessionStarter {
 
 /// A session's access to the schema `walpost`.
 struct SessionStores {
-    checkpointing: OptionalCheckpointWriter,
-    parked: Option<ParkedStore>,
-    receipts: Option<ReceiptStore>,
+    writer: CheckpointWriter,
+    parked: ParkedStore,
+    receipts: ReceiptStore,
     policies: Vec<Arc<ReceiptPolicy>>,
-    /// The open gaps, or `None` if the session cannot store any.
-    gaps: Option<Vec<Gap>>,
-}
-
-impl SessionStores {
-    /// A relay that cannot read the checkpoint stores nothing.
-    fn without_schema(outbox: &Outbox, inspection: &Inspection) -> SessionStores {
-        let checkpointing = OptionalCheckpointWriter::Disabled {
-            publication: outbox.postgres.publication.clone(),
-            schema: inspection.recorded.schema.clone(),
-            table: inspection.recorded.name.clone(),
-            fingerprint: inspection.fingerprint.clone(),
-            version: inspection.version,
-        };
-        SessionStores { checkpointing, parked: None, receipts: None, policies: Vec::new(), gaps: None }
-    }
+    /// The open gaps.
+    gaps: Vec<Gap>,
 }

@@ -28,6 +28,8 @@ pub enum StartBlocked {
     DecisionRequired(State, Diagnosis),
     /// The database or the settings must be fixed.
     Misconfigured(Diagnosis),
+    /// The role lacks a privilege on the schema `walpost`.
+    NotPermitted(Diagnosis),
     /// The relay must not run against this database, and exits.
     Refused(Diagnosis),
     /// A retry may succeed.
@@ -36,6 +38,13 @@ pub enum StartBlocked {
     Divided(ShardLayout),
     /// New shards have taken over. All rows of the slot are published or parked, and the slot was dropped.
     Closed,
+}
+
+impl StartBlocked {
+    /// Converts a [`QueryError::UnusableSchema`].
+    pub(crate) fn by_schema(diagnosis: Diagnosis, is_denied: bool) -> StartBlocked {
+        if is_denied { StartBlocked::NotPermitted(diagnosis) } else { StartBlocked::Misconfigured(diagnosis) }
+    }
 }
 
 /// Returns the position from which to stream, if the verdict allows streaming.
@@ -77,6 +86,9 @@ impl From<QueryError> for StartBlocked {
     fn from(error: QueryError) -> StartBlocked {
         if matches!(error, QueryError::TooManyTables) {
             return StartBlocked::Refused(Diagnosis::new(error.text(), ""));
+        }
+        if let QueryError::UnusableSchema { diagnosis, is_denied } = error {
+            return StartBlocked::by_schema(diagnosis, is_denied);
         }
         let kind = error.kind().unwrap_or(ErrorKind::Other);
         let grant = &format!("run `{}` as the owner of the table", grants_command());

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::{SessionStarter, StartWarning};
+use super::SessionStarter;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::Stream;
-use crate::postgres::{Client, ErrorKind, QueryError, grants_command};
+use crate::postgres::{Client, QueryError};
 use crate::relay::session::KnownTables;
 use crate::status::{State, Telemetry};
-use crate::store::parked::{self, ParkedStore};
+use crate::store::parked::ParkedStore;
 use crate::store::parked_queues::ParkedQueues;
 use crate::units::Lsn;
 
@@ -46,38 +46,16 @@ impl SlowStart {
 }
 
 impl SessionStarter {
-    /// Loads the parked queues. Returns None if `walpost.parked_messages` is missing or the role may not use it.
     pub(super) async fn parked_queues(
         &mut self,
         control: &Client,
-        schema_version: Option<i32>,
         tables: &KnownTables,
         store: &ParkedStore,
-    ) -> Result<Option<ParkedQueues>, QueryError> {
-        let load = async {
-            let loaded =
-                store.load_rerouted(control, &mut self.rerouting, &self.outbox, |was| tables.called(was)).await?;
-            if loaded.has_earlier_epoch {
-                store.advance_epoch(control).await?;
-            }
-            Ok::<_, QueryError>(loaded.queues)
-        };
-        let why = if schema_version < Some(parked::SINCE_VERSION) {
-            "the table does not exist (run `walpost setup`)"
-        } else {
-            match load.await {
-                Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => {
-                    &format!("the relay's role may not use it (run `{}`)", grants_command())
-                }
-                queues => return queues.map(Some),
-            }
-        };
-        if self.warned.insert(StartWarning::NoParking) {
-            tracing::warn!(
-                "nothing can be parked in walpost.parked_messages, because {why}: a message that cannot be sent stops \
-                 the relay"
-            );
+    ) -> Result<ParkedQueues, QueryError> {
+        let loaded = store.load_rerouted(control, &mut self.rerouting, &self.outbox, |was| tables.called(was)).await?;
+        if loaded.has_earlier_epoch {
+            store.advance_epoch(control).await?;
         }
-        Ok(None)
+        Ok(loaded.queues)
     }
 }

@@ -1,7 +1,5 @@
 //! Continues the checkpoint's epoch, or begins a new one, after the relay has acquired the slot.
 
-use std::time::UNIX_EPOCH;
-
 use tokio::time::Instant;
 
 use super::{SessionStarter, StartPlan};
@@ -21,12 +19,10 @@ impl SessionStarter {
         plan: &StartPlan,
         kafka_cluster_id: Option<&str>,
     ) -> Result<(i64, Lsn), QueryError> {
-        let Inspection { identity, fingerprint, checkpoint, checkpoint_error, .. } = &plan.inspection;
+        let Inspection { identity, fingerprint, checkpoint, .. } = &plan.inspection;
         let slot = &self.outbox.postgres.slot;
         let checkpoint = checkpoint.as_ref();
-        let has_checkpoint_table = checkpoint_error.is_none();
-        let slot_at = plan.inspection.slot.as_ref().and_then(|slot| slot.confirmed_flush_lsn).unwrap_or(Lsn::INVALID);
-        let same_history = matches!(plan.verdict, ResumeVerdict::Resume { .. });
+        let same_history = checkpoint.is_some() && matches!(plan.verdict, ResumeVerdict::Resume { .. });
         let (epoch, confirmed) = match (checkpoint, same_history) {
             (Some(checkpoint), true) => {
                 if let (None, Some(id)) = (&checkpoint.kafka_cluster_id, kafka_cluster_id) {
@@ -35,11 +31,7 @@ impl SessionStarter {
                 let epoch = epoch::resume(control, checkpoint, self.resume_state.holder()).await?;
                 (epoch, self.resume_state.confirmed(checkpoint.confirmed_lsn))
             }
-            (None, true) => {
-                let confirmed = self.resume_state.memory().map_or(slot_at, |memory| memory.confirmed);
-                (self.resume_state.epoch().unwrap_or_else(unix_seconds), confirmed)
-            }
-            (_, false) if has_checkpoint_table => {
+            _ => {
                 let relay = &self.outbox.name;
                 let table_oid = plan.inspection.recorded.oid;
                 let state = LastHolderState::Streaming;
@@ -49,7 +41,6 @@ impl SessionStarter {
                 let begun = checkpoint::begin_at(control, new, plan.from).await?;
                 (begun.epoch, begun.confirmed_lsn)
             }
-            (_, false) => (unix_seconds().max(self.resume_state.epoch().map_or(0, |epoch| epoch + 1)), slot_at),
         };
         match &plan.verdict {
             ResumeVerdict::NewEpoch { why, .. } => {
@@ -64,7 +55,6 @@ impl SessionStarter {
         self.resume_state.begin(&AcquiredSlot {
             identity,
             checkpoint,
-            has_checkpoint_table,
             same_history,
             epoch,
             confirmed,
@@ -72,9 +62,4 @@ impl SessionStarter {
         });
         Ok((epoch, confirmed))
     }
-}
-
-fn unix_seconds() -> i64 {
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    i64::try_from(now.as_secs()).unwrap_or(i64::MAX)
 }

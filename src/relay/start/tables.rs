@@ -1,7 +1,4 @@
-//! The steps of a session's start that concern each table: warning about its columns, storing its definition, and
-//! deciding whether it gets receipts.
-
-use std::sync::Arc;
+//! The steps of a session's start that concern each table: warning about its columns, and storing its definition.
 
 use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
@@ -9,15 +6,13 @@ use crate::catalog::{self, InspectedTable, Inspection, columns};
 use crate::config::{Outbox, TableState};
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Mapping;
-use crate::postgres::{Client, QueryError, grants_command};
+use crate::postgres::{Client, QueryError};
 use crate::relay::continuity::TopicGate;
 use crate::relay::joiner::JoinAttempts;
-use crate::relay::receipts::ReceiptPolicy;
 use crate::status::WarningKind;
 use crate::store::definition;
 use crate::store::interval;
 use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::store::receipts::{self, ReceiptAccess, ReceiptStore};
 use crate::store::table_list::{self, Watches};
 use crate::table::polling_relay::unmarked_rows;
 
@@ -61,17 +56,14 @@ impl SessionStarter {
         }
     }
 
-    /// Stores the definition of each table. It also upgrades a schema from an earlier release, and records what
-    /// `walpost setup` would have recorded for a slot that was created with SQL.
+    /// Stores the definition of each table. It also records what `walpost setup` would have recorded for a slot that was
+    /// created with SQL.
     pub(super) async fn store_definitions(
         &self,
         client: &Client,
         inspection: &Inspection,
         tables: &[InspectedTable],
     ) -> Result<(), StartBlocked> {
-        if receipts::create_if_missing(client, &self.outbox).await? != ReceiptAccess::Writable {
-            return Ok(());
-        }
         let is_unused = inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
         if let Some(changes) = definition::changed_settings(client, &self.outbox, is_unused).await? {
             self.telemetry.warn(WarningKind::SettingsChanged, &changes);
@@ -146,39 +138,13 @@ impl SessionStarter {
         inspection: &Inspection,
     ) -> Result<(), QueryError> {
         if self.topic_gate.is_none() {
-            let was_refused = definition::topic_refusal(
-                client,
-                inspection.schema,
-                &self.outbox.reference_table(),
-                inspection.table(),
-            )
-            .await?
-            .is_some();
+            let was_refused =
+                definition::topic_refusal(client, &self.outbox.reference_table(), inspection.table()).await?.is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
                 is_first.then(|| TopicGate::new(self.outbox.settings(), Some(self.connector.clone()), was_refused));
         }
         Ok(())
-    }
-
-    pub(super) async fn receipts(
-        &mut self,
-        client: &Client,
-        access: ReceiptAccess,
-        tables: &[InspectedTable],
-    ) -> Result<(ReceiptStore, Vec<Arc<ReceiptPolicy>>), QueryError> {
-        let mut policies = Vec::new();
-        if access == ReceiptAccess::Writable {
-            policies = ReceiptPolicy::read_all(client, tables).await?;
-        } else if self.warned.insert(StartWarning::NoReceipts) {
-            tracing::warn!(
-                "walpost.receipts is missing or not writable, so the column mapping is not stored, and cleanup relies \
-                 only on the checkpoint's horizon; run `{}` as the owner, and restart the relay",
-                grants_command()
-            );
-        }
-        let outbox_name = self.outbox.postgres.outbox_name().to_owned();
-        Ok((ReceiptStore { outbox_name, access, queue: self.receipts.clone() }, policies))
     }
 }
 

@@ -10,7 +10,6 @@ use crate::config::{InferredMapping, Settings, Table, TableState};
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, QueryError};
 use crate::store::table_list::RowRange;
-use crate::stored_state::{ReceiptAccess, Schema};
 use crate::units::Lsn;
 
 /// Says which rows a table brought when it joined, so that a recovery omits the others too.
@@ -26,14 +25,7 @@ pub(crate) struct JoinRecord {
 
 impl JoinRecord {
     /// Returns the records by the OIDs of their tables.
-    pub(crate) async fn read_all(
-        client: &Client,
-        schema: Schema,
-        settings: &Settings,
-    ) -> Result<HashMap<u32, JoinRecord>, QueryError> {
-        if schema.receipts != ReceiptAccess::Writable {
-            return Ok(HashMap::new());
-        }
+    pub(crate) async fn read_all(client: &Client, settings: &Settings) -> Result<HashMap<u32, JoinRecord>, QueryError> {
         let rows =
             query::read(client, WHAT).all(statement!(definition, joined), &[&settings.postgres.outbox_name()]).await?;
         Ok(rows.into_iter().map(|(oid, Json(record))| (oid, record)).collect())

@@ -13,7 +13,7 @@ use crate::names::TableName;
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{Client, ErrorKind, QueryError};
 use crate::store::table_list::Watches;
-use crate::stored_state::Schema;
+use crate::stored_state;
 
 /// The number of dropped tables whose definitions are loaded. The rows of older ones are mapped by the settings alone.
 const DROPPED_MAX: i64 = 500;
@@ -23,14 +23,10 @@ type Definitions = HashMap<String, (u32, StoredTableDefinition)>;
 
 async fn read(
     client: &Client,
-    schema: Schema,
     settings: &Settings,
     labels: &[String],
     oids: &[u32],
 ) -> Result<Definitions, QueryError> {
-    if !schema.has_definitions {
-        return Ok(Definitions::new());
-    }
     let params: Params<'_> = &[&settings.postgres.outbox_name(), &labels, &oids, &DROPPED_MAX];
     match query::read(client, WHAT).all::<DefinitionRow>(statement!(definition, listed), params).await {
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Definitions::new()),
@@ -50,7 +46,6 @@ pub(crate) async fn refresh(client: &Client, outbox: &Outbox) -> Result<Option<O
 
 async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Option<Outbox>, QueryError> {
     let Some((digest, found)) = members::survey(client, outbox, &known.digest).await? else { return Ok(None) };
-    let schema = Schema::of(client).await?;
     let watches = Watches::read(client, outbox).await?;
     let list = &outbox.list;
     if watches.last_run.is_none() && found.iter().filter(|table| table.entry.is_some()).count() > TABLES_MAX {
@@ -58,10 +53,13 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
     }
     let named = list.entries().iter().map(|entry| entry.settings.name.clone());
     let labels = Vec::from_iter(found.iter().map(|table| table.table_name().to_string()).chain(named));
-    let stored = read(client, schema, outbox, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
+    let (mut stored, mut members) = (Definitions::new(), Vec::new());
+    if stored_state::is_set_up(client).await? {
+        stored = read(client, outbox, &labels, &Vec::from_iter(found.iter().map(|table| table.oid))).await?;
+        members = members::stored(client, &outbox.postgres.slot).await?;
+    }
     let by_oid: HashMap<u32, &StoredTableDefinition> = stored.values().map(|(oid, it)| (*oid, it)).collect();
     let validates_json = catalog::server_version(client).await? >= IS_JSON;
-    let members = members::stored(client, schema, &outbox.postgres.slot).await?;
     let skipped: HashSet<u32> = members.iter().filter(|it| it.is_skipped).map(|it| it.oid).collect();
     let classified = classify(list, &found, &stored, &watches, &skipped);
     let unchanged =
@@ -164,11 +162,7 @@ pub(crate) async fn store_all(
 ) -> Result<Option<Diagnosis>, QueryError> {
     let writer = DefinitionWriter::Relay;
     let oids = Vec::from_iter(tables.iter().filter(|it| it.table.is_pattern_match()).map(|it| it.facts.oid));
-    let stored = if oids.is_empty() {
-        Definitions::new()
-    } else {
-        read(client, Schema::of(client).await?, outbox, &[], &oids).await?
-    };
+    let stored = if oids.is_empty() { Definitions::new() } else { read(client, outbox, &[], &oids).await? };
     for InspectedTable { table, facts, .. } in tables {
         let stored = stored.get(&table.own.name).filter(|(oid, _)| *oid == facts.oid && table.is_pattern_match());
         let is_unchanged = stored.zip(columns::mapping(table, facts).ok()).is_some_and(|((_, old), mapping)| {

@@ -12,8 +12,7 @@ use crate::message::outbox::Field;
 use crate::names::TableName;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::postgres::{Client, ErrorKind};
-use crate::store::receipts::ReceiptAccess;
-use crate::stored_state::Schema;
+use crate::stored_state;
 
 /// The stored settings of an outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,9 +40,7 @@ pub(crate) async fn store_settings(
     let by_backfill = writer == DefinitionWriter::Backfill;
     // A relay of an earlier release may be running with settings that this process was not given.
     let is_telling = by_backfill || !own.own.is_default();
-    if !by_relay && !is_telling && !outbox.kind().tables_can_change()
-        || Schema::of(client).await?.receipts != ReceiptAccess::Writable
-    {
+    if !by_relay && !is_telling && !outbox.kind().tables_can_change() {
         return Ok(());
     }
     let (outbox_name, name) = (outbox.postgres.outbox_name(), &outbox.main.name);
@@ -108,7 +105,7 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
         return Ok(settings);
     }
     Arc::make_mut(&mut settings.record_settings).comparison = Some(SettingsComparison::default());
-    if !Schema::of(client).await?.has_definitions {
+    if !stored_state::is_set_up(client).await? {
         return Ok(settings);
     }
     let definitions = query::read(client, WHAT);

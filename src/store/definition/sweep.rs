@@ -8,7 +8,6 @@ use crate::catalog::TableFacts;
 use crate::config::{AfterPublish, Table};
 use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
-use crate::stored_state::Schema;
 
 /// A sweep that has handled every covered row up to an id, with the settings that it used.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,8 +31,7 @@ impl FinishedSweep {
 
 /// Returns the id up to which the table has been swept with these settings.
 pub(crate) async fn swept_to(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<i64>, QueryError> {
-    let schema = Schema::of(client).await?;
-    let stored = super::read(client, schema, table, Some(facts)).await?.filter(|(oid, _)| *oid == facts.oid);
+    let stored = super::read(client, table, Some(facts)).await?.filter(|(oid, _)| *oid == facts.oid);
     Ok(stored.and_then(|(_, stored)| stored.sweep).filter(|sweep| sweep.is_for(table)).map(|sweep| sweep.last_id))
 }
 

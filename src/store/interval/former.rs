@@ -9,7 +9,6 @@ use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::checkpoint::COMPARABLE;
-use crate::stored_state::{ReceiptAccess, Schema};
 
 const WHAT: &str = "the former intervals in walpost.definitions";
 
@@ -20,7 +19,6 @@ fn list() -> String {
 /// Extends `current`, the condition of a table's interval, to its former intervals. `id` is the quoted id column.
 pub(super) async fn extend(
     client: &Client,
-    schema: Schema,
     outbox_name: &str,
     table_oid: u32,
     id: &str,
@@ -28,9 +26,7 @@ pub(super) async fn extend(
 ) -> Result<String, QueryError> {
     let [list, read] =
         [&*list(), statement!(interval, read)].map(|statement| of_table(statement, outbox_name, table_oid, &[]));
-    if schema.receipts != ReceiptAccess::Writable
-        || !query::read(client, WHAT).one::<bool>(&format!("SELECT EXISTS ({list})"), &[]).await?
-    {
+    if !query::read(client, WHAT).one::<bool>(&format!("SELECT EXISTS ({list})"), &[]).await? {
         return Ok(current);
     }
     let words = [("row_id", id), ("is_in_current", &current), ("list", &list), ("read", &read)];

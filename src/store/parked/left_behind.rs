@@ -16,10 +16,8 @@ use crate::postgres::Client;
 use crate::postgres::query::{self, QueryError};
 use crate::sql::fill;
 use crate::store::parked_queues::reroute;
-use crate::store::receipts::ReceiptAccess;
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::shards::{self, is_slot_of};
-use crate::stored_state::Schema;
 use crate::units::counted;
 
 /// A slot that has parked messages but no checkpoint, because it was torn down or replaced.
@@ -84,15 +82,12 @@ pub(crate) async fn hand_on(client: &Client, outbox: &Outbox, outbox_name: &str,
         }
         moves.entry(slots[shards::index_of(hash.unwrap_or(0), slots.len())]).or_default().extend(ids);
     }
-    let has_receipts = Schema::of(client).await?.receipts == ReceiptAccess::Writable;
     let table = write(client);
     let transaction = table.begin(statement!(parked_moves, lock)).await?;
     for (to, ids) in &moves {
         let moved: Vec<(String, String)> = table.all(statement!(parked_moves, hand_on), &[&from, ids, to]).await?;
         let (was, is_now): (Vec<String>, Vec<String>) = moved.into_iter().unzip();
-        if has_receipts {
-            table.execute(statement!(parked_moves, hand_on_receipts), &[&was, &is_now]).await?;
-        }
+        table.execute(statement!(parked_moves, hand_on_receipts), &[&was, &is_now]).await?;
         if !was.is_empty() {
             tracing::info!("slot {to} takes over {} from slot {from}", counted(was.len() as u64, "parked message"));
         }

@@ -12,8 +12,6 @@ use crate::postgres::query::Json;
 use crate::postgres::{Client, QueryError};
 use crate::store::gaps::Gap;
 use crate::store::parked_queues::OrderingScope;
-use crate::store::receipts::ReceiptAccess;
-use crate::stored_state::Schema;
 use crate::units::Lsn;
 
 /// The parked messages of some slots, by their message ids.
@@ -71,10 +69,8 @@ impl ParkedRows {
         from: Lsn,
     ) -> Result<ParkedRows, QueryError> {
         let mut rows = ParkedRows::default();
-        let has_receipts = Schema::of(client).await?.receipts == ReceiptAccess::Writable;
-        let receipt = if has_receipts { statement!(parked, missing_receipt) } else { "NULL::text" };
-        let statement = statement!(parked, contents).replace("missing_receipt", receipt);
-        let messages = super::read(client).all(&statement, &[&slots, &topic, &from]).await?;
+        let statement = statement!(parked, contents);
+        let messages = super::read(client).all(statement, &[&slots, &topic, &from]).await?;
         for (id, content, Json(identity), topic, key, needs_receipt) in messages {
             let head_of = Option::zip(topic, key).map(super::scope).map(Box::new);
             rows.0.entry(id).or_default().push(Candidate { identity, content, head_of, needs_receipt });

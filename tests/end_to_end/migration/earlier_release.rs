@@ -33,34 +33,6 @@ fn uuid_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
     )
 }
 
-/// The relay's role cannot create the added tables, so the owner's `setup` has to.
-#[test]
-fn a_schema_without_the_added_tables_keeps_marking_by_the_horizon() {
-    let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
-    let (role, url) = outbox.role(&postgres);
-    outbox.add("earlier");
-    outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --grants {role}"));
-    outbox.sql.execute("drop table walpost.receipts, walpost.unsent_messages, walpost.definitions");
-    let relay = outbox.walpost("run").env("WALPOST_DATABASE_URL", &url).spawn();
-    outbox.add("a");
-    outbox.wait_in_table(UNMARKED, "earlier");
-    relay.wait_log("walpost.receipts is missing", seconds(20));
-    relay.stop();
-    // Without the added tables, there is no record of which messages were not sent.
-    for policy in ["skip", "dead_letter"] {
-        let prune = outbox.walpost("prune --older-than 1d --yes").env("WALPOST_ON_POISON", policy);
-        let output = prune.env("WALPOST_DEAD_LETTER_TOPIC", "dead").output(seconds(30));
-        assert!(output.code == 78 && output.stderr.contains("unsent_messages"), "{output:?}");
-    }
-    assert_eq!(outbox.in_table("payload = 'a'"), "a");
-
-    outbox.run("setup");
-    outbox.add("b");
-    assert!(!outbox.set("DATABASE_URL", &url).catch_up().stderr.contains("walpost.receipts is missing"));
-    assert_eq!(outbox.sql.number("select max(version) from walpost.schema_version"), 2);
-}
-
 #[test]
 fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
     let postgres = Postgres::start_major(MAJOR);

@@ -53,22 +53,3 @@ fn a_standby_and_doctor_report_what_blocks_the_leader_slow() {
     standby.wait_streaming();
     assert!(standby.status()["leader"].is_null());
 }
-
-#[test]
-fn with_an_earlier_schema_the_leader_is_named_and_setup_adds_its_state() {
-    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
-    fixture.sql().execute("alter table walpost.checkpoint drop column leader_status");
-    let leader = fixture.walpost("run").spawn();
-    leader.wait_streaming();
-    wait_for(seconds(30), "an attempt to write the state", || postgres.log().contains("\"leader_status\" of relation"));
-    let standby = fixture.walpost("run").spawn();
-    standby.wait_state("standby", seconds(30));
-    let seen = standby.status()["leader"].take();
-    let name = seen["name"].as_str().unwrap_or_default();
-    assert!(name.ends_with(&format!(" pid {}", leader.pid())) && seen["state"].is_null(), "{seen}");
-    assert!(!leader.log().contains("leader_status"), "{}", leader.log_tail());
-
-    fixture.walpost("setup").succeeds(seconds(30));
-    wait_leader_state(&standby, "streaming");
-}

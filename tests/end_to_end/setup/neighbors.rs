@@ -49,14 +49,18 @@ fn a_replica_of_all_tables_continues_after_the_remedy_and_through_an_upgrade() {
     replica.execute(&outbox.run("setup --print-schema").stdout);
     arrives("a");
 
-    // This is the schema of the previous release, which a relay would otherwise extend.
+    // This is an earlier format, which `run --setup` would otherwise upgrade.
     for sql in [&outbox.sql, &replica] {
         sql.execute("alter table walpost.checkpoint drop notes; alter table walpost.first_rows drop id_column");
         sql.execute("drop table walpost.table_lists, walpost.joining_rows, walpost.last_rows");
     }
-    assert!(outbox.catch_up().stderr.contains("is not upgraded"));
+    assert!(outbox.refuses("run --setup --until-caught-up", 78).contains("--print-schema"));
     arrives("b");
-    assert_eq!(outbox.published(), "a");
+    replica.execute(&outbox.run("setup --print-schema").stdout);
+    outbox.run("setup");
+    outbox.catch_up();
+    arrives("c");
+    assert_eq!(outbox.published(), "a b");
 }
 
 #[test]

@@ -51,27 +51,6 @@ fn doctor_distinguishes_a_recovery_conflict_from_removed_wal_on_16_slow() {
 }
 
 #[test]
-fn a_relay_that_may_not_read_its_checkpoint_streams_and_its_remedy_works() {
-    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
-    let outbox = NumberedOutbox::new(&postgres, kafka);
-    outbox.sql.execute("create role relay login replication");
-    let url = postgres.url_as("relay", &outbox.fixture.name);
-    let as_relay = |arguments| outbox.fixture.walpost(arguments).env("WALPOST_DATABASE_URL", &url);
-    outbox.insert([1]);
-    let log = as_relay("run --until-caught-up").succeeds(seconds(60)).stderr;
-    assert!(
-        log.contains("gap detection is off") && log.contains("`walpost setup --grants relay --accept-gap`"),
-        "{log}"
-    );
-    assert_eq!(check(as_relay("doctor"), "rights.checkpoint").outcome, "warn");
-    outbox.insert([2]);
-    outbox.fixture.walpost("setup --grants relay --accept-gap").succeeds(seconds(30));
-    outbox.insert([3]);
-    assert!(!as_relay("run --until-caught-up").succeeds(seconds(60)).stderr.contains("gap detection is off"));
-    outbox.wait_arrived(&[1, 2, 3]);
-}
-
-#[test]
 fn doctor_fails_if_commits_need_a_standby_and_there_is_none() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);

@@ -118,30 +118,38 @@ fn teardown_says_which_rows_wait_and_leaves_a_publication_to_its_owner() {
     assert!(said.contains("that will not be published: 3") && said.contains(kept), "{said}");
 }
 
-/// The other program is a relay whose role cannot use the schema `walpost`, so no checkpoint reveals its slot.
+/// The other program is a Postgres subscriber, so no checkpoint reveals its slot.
 #[test]
 fn teardown_keeps_a_publication_that_another_program_uses() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let sql = fixture.sql();
-    sql.execute("create role other login replication");
     sql.value("select pg_create_logical_replication_slot('other', 'pgoutput')");
-    let other = fixture.walpost("run").env("WALPOST_DATABASE_URL", postgres.url_as("other", &fixture.name));
-    let other = other.env("WALPOST_SLOT", "other").spawn();
-    fixture.workload().rows(1).run();
-    other.wait_published(1, seconds(40));
-    assert_eq!(sql.number("select count(*) from walpost.checkpoint where slot_name = 'other'"), 0);
+    let columns = sql.value(
+        "select string_agg(quote_ident(attname) || ' text', ', ') from pg_attribute \
+         where attrelid = 'outbox_messages'::regclass and attnum > 0",
+    );
+    let other = postgres.create_database("other");
+    other.execute(&format!(
+        "create table outbox_messages ({columns});
+         create subscription other connection '{}' publication walpost with (create_slot = false, copy_data = false)",
+        postgres.url(&fixture.name)
+    ));
+    let receives = |rows| {
+        fixture.workload().rows(1).run();
+        wait_for(seconds(60), "the subscriber's row", || other.number("select count(*) from outbox_messages") == rows);
+    };
+    receives(1);
     let remaining = "select (select string_agg(slot_name, ' ') from pg_replication_slots) || ' ' || count(*) \
                      from pg_publication";
 
     let said = fixture.walpost("teardown --yes").succeeds(seconds(30)).stdout;
     assert!(said.contains("publication walpost: kept, because slot other also uses it"), "{said}");
     assert_eq!(sql.value(remaining), "other 1");
-    fixture.workload().rows(1).run();
-    other.wait_published(2, seconds(40));
+    receives(2);
 
     // Postgres does not know the publication of a slot that is not being read.
-    other.stop();
+    other.execute("alter subscription other disable");
     wait_for(seconds(30), "the slot to be released", || !sql.is_true("select active from pg_replication_slots"));
     fixture.walpost("setup").succeeds(seconds(30));
     fixture.walpost("teardown --yes --keep-publication").succeeds(seconds(30));

@@ -1,0 +1,40 @@
+//! Upgrades the schema `walpost` from the format of an earlier release. The statements only add objects, so a relay of
+//! that release keeps running.
+
+use super::{Setup, print};
+use crate::catalog::neighbors::LogicalReplicas;
+use crate::catalog::{checkpoint, setup_plan};
+use crate::config::{Outbox, Settings};
+use crate::failure::Fallible;
+use crate::operations::slot_admin::refuse;
+use crate::postgres::QueryError;
+use crate::stored_state::Schema;
+
+impl Setup<'_> {
+    /// Upgrades an earlier format, and fails if the role cannot use an existing schema. This precedes all other steps,
+    /// because they read the stored state.
+    pub async fn upgrade_schema(&mut self, settings: &Settings) -> Fallible {
+        if Schema::read(self.client).await? == Schema::Outdated {
+            if let Err(error @ QueryError::TooNew { .. }) = checkpoint::schema_version(self.client).await {
+                return Err(error.into());
+            }
+            if self.args.at_start && LogicalReplicas::read(self.client, settings).await?.may_exist() {
+                return refuse(
+                    "the schema walpost has an earlier format, and its new tables and columns would stop a subscriber \
+                     of a publication FOR ALL TABLES",
+                    "run the output of `walpost setup --print-schema` on each subscriber, and then `walpost setup`",
+                );
+            }
+            self.warn_about_side_effects(&Outbox::declared(settings)).await?;
+            self.run_step(&setup_plan::schema_upgrade(), None).await?;
+        }
+        Ok(Schema::read(self.client).await?.require_usable_or_missing()?)
+    }
+
+    /// Prints only the upgrade, because the other steps depend on the stored state.
+    pub(super) async fn print_upgrade(&mut self, settings: &Settings) -> Fallible {
+        self.warn_about_side_effects(&Outbox::declared(settings)).await?;
+        print::comment(self.out, "This upgrades the schema walpost. Afterwards, this command prints any other steps.")?;
+        Ok(writeln!(self.out, "{}", setup_plan::schema_upgrade().script())?)
+    }
+}
