@@ -11,6 +11,9 @@ use super::client::{AdminClient, REQUEST_TIMEOUT};
 use super::creation;
 use crate::kafka::refusal::TopicProblem;
 
+/// More replicas than any cluster has brokers. librdkafka itself rejects much higher numbers.
+const IMPOSSIBLE_REPLICATION: i32 = 5_000;
+
 /// What is known about the number of a cluster's brokers. Metadata lists only those that are running, so a cluster that
 /// has once shown several is never taken for a single broker again.
 #[derive(Default)]
@@ -53,7 +56,7 @@ impl AdminClient {
     fn has_stopped_brokers(&self, topic: &str) -> bool {
         self.validate_replication(topic, 2).is_ok()
             && self
-                .validate_replication(topic, i16::MAX.into())
+                .validate_replication(topic, IMPOSSIBLE_REPLICATION)
                 .is_err_and(|problem| problem.code == Code::InvalidReplicationFactor)
     }
 
