@@ -167,7 +167,7 @@ impl Default for Kafka {
             properties: BTreeMap::new(),
             secret_files: BTreeMap::new(),
             token: TokenSettings::default(),
-            producer: ProducerKind::Librdkafka,
+            producer: ProducerKind::Auto,
             max_producers: 8,
         }
     }
@@ -176,6 +176,8 @@ impl Default for Kafka {
 /// The client that publishes the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerKind {
+    /// librdkafka while its pool suffices, and then the direct producer.
+    Auto,
     Librdkafka,
     /// walpost's own producer, which sends all ready partitions of a broker in one request.
     Direct,

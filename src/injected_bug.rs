@@ -170,6 +170,10 @@ bugs! {
     BlamesEveryRecord,
     /// The direct producer checks the cluster's id only on its first connection.
     TrustsEveryConnection,
+    /// The other kind of producer takes over while records are in flight.
+    SwitchesWithoutADrain,
+    /// The records that the direct producer fails to deliver during its trial are not passed to librdkafka.
+    DropsTheRecordsOfAFailedTrial,
 }
 
 thread_local! {

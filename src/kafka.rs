@@ -125,7 +125,7 @@ pub struct OldestPendingRecord {
 }
 
 /// The metric labels of producer restarts. `linger` stays at zero: its series is part of the released interface.
-pub const REBUILD_REASONS: [&str; 10] = [
+pub const REBUILD_REASONS: [&str; 11] = [
     "too_large",
     "invalid_record",
     "route",
@@ -136,6 +136,7 @@ pub const REBUILD_REASONS: [&str; 10] = [
     "isolation_over",
     "linger",
     "credentials",
+    "switch",
 ];
 
 /// Returns the diagnosis to report while no broker has answered. `error` has a remedy only if the cause is known.

@@ -209,13 +209,17 @@ impl Telemetry {
         self.metrics.in_flight_bytes.set(bytes as i64);
     }
 
-    /// Reports the number and kind of the Kafka producers, whether a broker is throttling them, and the delays that
-    /// brokers have imposed since the last call.
-    pub fn producers(&self, count: usize, is_direct: bool, is_throttled: bool, delays: Duration) {
+    /// Reports the number and kind of the Kafka producers with the reason for that kind, whether a broker is throttling
+    /// them, and the delays that brokers have imposed since the last call.
+    pub fn producers(&self, count: usize, is_direct: bool, reason: &str, is_throttled: bool, delays: Duration) {
         self.metrics.kafka_producers.set(count as i64);
         self.metrics.kafka_throttled_seconds.inc_by(delays.as_secs_f64());
-        self.lock().status.producers =
-            ProducerPoolStatus { count: Some(count as u64), direct: Some(is_direct), throttled: Some(is_throttled) };
+        self.lock().status.producers = ProducerPoolStatus {
+            count: Some(count as u64),
+            direct: Some(is_direct),
+            reason: Some(reason.to_owned()),
+            throttled: Some(is_throttled),
+        };
     }
 
     /// Reports when the oldest unacknowledged row was read. Its age is computed on request, so that it keeps growing

@@ -67,7 +67,7 @@ pub struct BenchArgs {
     /// Number of partitions of the temporary topic, unless topics.create specifies a number
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = value_parser!(u16).range(1..))]
     pub partitions: u16,
-    /// Measure with both values of kafka.producer, one after the other
+    /// Measure with librdkafka and with the direct producer, one after the other
     #[arg(long)]
     pub compare_producers: bool,
     /// Print the result as JSON

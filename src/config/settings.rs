@@ -265,12 +265,12 @@ pub static SETTINGS: &[Setting] = &[
     .default("false"),
     Setting::new(
         "kafka.producer",
-        choice!(c => c.kafka.producer, ProducerKind { "librdkafka" => Librdkafka, "direct" => Direct }),
+        choice!(c => c.kafka.producer, ProducerKind { "auto" => Auto, "librdkafka" => Librdkafka, "direct" => Direct }),
         "The client that publishes the records. `librdkafka` sends a request for each partition. `direct` sends all \
-         ready partitions of a broker in one request, which is faster with many partitions, but it supports fewer \
-         Kafka properties",
+         ready partitions of a broker in one request, but it supports fewer Kafka properties. `auto` begins with \
+         librdkafka, and switches when partitions keep waiting for its connections",
     )
-    .default("librdkafka"),
+    .default("auto"),
     Setting::new(
         "kafka.max_producers",
         Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::{ProducerKind, Settings};
+use crate::config::Settings;
 use crate::kafka::admin::metadata_worker;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::direct::DirectProducer;
@@ -21,8 +21,14 @@ use crate::message::router::Record;
 
 /// Creates producers, and requests metadata and the ends of partitions.
 pub trait Client: Send {
-    /// Creates a producer whose reports carry `generation`. Only the first call may block, to validate the settings.
-    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>>;
+    /// Creates a direct producer or one of librdkafka, whose reports carry `generation`. Only the first call may block, to
+    /// validate the settings.
+    fn producer(
+        &self,
+        kind: ProducerFailureMode,
+        is_direct: bool,
+        generation: u32,
+    ) -> KafkaResult<Box<dyn RecordProducer>>;
 
     fn request(&self, request: MetadataRequest);
 
@@ -86,15 +92,18 @@ impl ClusterClient {
 }
 
 impl Client for ClusterClient {
-    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(
+        &self,
+        kind: ProducerFailureMode,
+        is_direct: bool,
+        generation: u32,
+    ) -> KafkaResult<Box<dyn RecordProducer>> {
         let ClusterClient { settings, cluster, mailbox, .. } = self;
-        Ok(match settings.kafka.producer {
-            ProducerKind::Direct => Box::new(DirectProducer::start(settings, kind, generation, cluster, mailbox)?),
-            ProducerKind::Librdkafka => {
-                let background = self.has_producer.replace(true);
-                Box::new(Producer::start(settings, kind, generation, cluster, mailbox, background)?)
-            }
-        })
+        if is_direct {
+            return Ok(Box::new(DirectProducer::start(settings, kind, generation, cluster, mailbox)?));
+        }
+        let background = self.has_producer.replace(true);
+        Ok(Box::new(Producer::start(settings, kind, generation, cluster, mailbox, background)?))
     }
 
     fn request(&self, request: MetadataRequest) {

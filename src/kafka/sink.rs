@@ -28,6 +28,7 @@ use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
 
 mod broker_watch;
+mod choice;
 mod decisions;
 mod deduplication;
 mod failures;
@@ -40,6 +41,7 @@ mod pool;
 mod producers;
 mod producing;
 mod proof;
+mod switching;
 mod ticket_map;
 mod topics;
 mod watchdog;
@@ -76,6 +78,9 @@ pub struct KafkaSink {
     /// A lag that applies at any rate, in place of the real one.
     #[cfg(feature = "simulation")]
     pub scripted_lag: Option<Box<dyn Fn(Instant) -> Duration + Send>>,
+    /// See [`KafkaSink::script_producer`].
+    #[cfg(feature = "simulation")]
+    scripted_producer: Option<Box<dyn Fn(Instant) -> bool + Send>>,
     producers: Producers,
     topics: Topics,
     deduplication: Deduplication,
@@ -139,6 +144,8 @@ impl KafkaSink {
             lag: Duration::ZERO,
             #[cfg(feature = "simulation")]
             scripted_lag: None,
+            #[cfg(feature = "simulation")]
+            scripted_producer: None,
             producers,
             topics,
             deduplication: Deduplication::new(settings),
@@ -225,19 +232,6 @@ impl KafkaSink {
     /// Returns whether the records go through the direct producer.
     pub fn is_direct(&self) -> bool {
         self.producers.is_direct
-    }
-
-    /// Returns advice while partitions keep waiting for the connections of librdkafka's producers.
-    pub fn connection_shortage(&self, now: Instant) -> Option<Diagnosis> {
-        if !self.producers.is_pool_exhausted(now) {
-            return None;
-        }
-        Some(Diagnosis::new(
-            "partitions keep waiting for a connection to their broker, because librdkafka sends a request for each \
-                 partition and the pool of producers cannot grow; this delays their events",
-            "set kafka.producer = \"direct\" (WALPOST_KAFKA_PRODUCER), which sends a broker's partitions together, \
-                 and restart walpost; `walpost bench --compare-producers` measures the difference",
-        ))
     }
 
     /// Returns why the sink is waiting, unless it only waits for the brokers.
@@ -354,6 +348,7 @@ impl KafkaSink {
             self.pending.held.wake(HoldQueueId::Topic(topic));
         }
         self.replace_outdated_producer(now);
+        self.follow_choice(now);
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
         self.check_overdue(now);

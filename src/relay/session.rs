@@ -463,7 +463,9 @@ impl<'a, S: Transport> Session<'a, S> {
         }
         let sink = self.publisher.sink_mut();
         self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
-        self.telemetry.producers(sink.producer_count(), sink.is_direct(), sink.is_throttled(), sink.take_throttled());
+        let delays = sink.take_throttled();
+        let reason = sink.producer_reason();
+        self.telemetry.producers(sink.producer_count(), sink.is_direct(), reason, sink.is_throttled(), delays);
         if let Some(shortage) = sink.connection_shortage(now) {
             self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
         }

@@ -60,7 +60,11 @@ pub(super) fn latency_bound(seconds: f64) -> String {
 fn producers(status: &Status) -> Option<String> {
     let mut text = status.producers.count.filter(|_| status.reads_rows())?.to_string();
     if let Some(is_direct) = status.producers.direct {
-        text += if is_direct { " (direct)" } else { " (librdkafka)" };
+        let name = if is_direct { "direct" } else { "librdkafka" };
+        text += &match &status.producers.reason {
+            Some(reason) => format!(" ({name}, because {reason})"),
+            None => format!(" ({name})"),
+        };
     }
     if let Some(recent) = &status.recent
         && status.state.is_ready()

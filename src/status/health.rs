@@ -301,12 +301,14 @@ pub struct InFlightStatus {
 }
 
 /// The pool of Kafka producers.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProducerPoolStatus {
     pub count: Option<u64>,
     /// Whether the relay publishes with the direct producer instead of librdkafka.
     pub direct: Option<bool>,
+    /// Why the relay uses that producer.
+    pub reason: Option<String>,
     /// Whether a broker has recently delayed records because of a quota.
     pub throttled: Option<bool>,
 }

@@ -253,6 +253,8 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
     };
     let warnings = BTreeMap::from_iter(shards.iter().flat_map(|status| &status.warnings).map(|it| (&it.name, it)));
     let slots = || shards.iter().map(|status| &status.slot);
+    // Each shard chooses its own producer.
+    let fastest = shards.iter().map(|status| &status.producers).max_by_key(|producers| producers.direct);
     Status {
         cleanup_error: None,
         rings: Vec::new(),
@@ -284,7 +286,8 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
         postgres: end(|status| &status.postgres),
         producers: ProducerPoolStatus {
             count: shards.iter().filter_map(|status| status.producers.count).reduce(u64::saturating_add),
-            direct: shards.iter().find_map(|status| status.producers.direct),
+            direct: fastest.and_then(|producers| producers.direct),
+            reason: fastest.and_then(|producers| producers.reason.clone()),
             throttled: shards.iter().filter_map(|status| status.producers.throttled).max(),
         },
         version: worst.version.clone(),

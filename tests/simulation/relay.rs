@@ -126,6 +126,7 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
         sink.scripted_lag =
             Some(Box::new(move |now| Duration::from_secs([2, 0][(now - started).as_secs() as usize / 4 % 2])));
     }
+    sink.script_producer(move |now| (now - started).as_secs() / 3 % 2 == 1);
     if !sizes.is_empty() {
         sink.script_pool_size(move |now| sizes[now.duration_since(started).as_secs() as usize / 2 % sizes.len()]);
     }

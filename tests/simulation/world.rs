@@ -91,6 +91,8 @@ impl SimulatedEnvironment {
         let mut plan = SeedPlan::of(&mut rng, FailoverPlan::of(&mut failover_rng));
         if seed % 3 == 2 {
             plan.producer = ProducerKind::Direct;
+        } else if seed % 6 == 4 {
+            plan.producer = ProducerKind::Auto;
         }
         let streaming = StreamingPlan::of(seed);
         // The seeds with streaming enable logical messages, which rule out an automatic recovery.

@@ -30,7 +30,7 @@ struct Calls {
 }
 
 impl Client for Calls {
-    fn producer(&self, kind: ProducerFailureMode, _: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(&self, kind: ProducerFailureMode, _: bool, _: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         self.producers.borrow_mut().push(kind);
         Ok(Box::new(AcceptingProducer))
     }

@@ -48,7 +48,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(70);
 const SPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the sink waits for the records that are in flight when the Postgres session is lost.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a producer with outdated credentials may take to deliver its queue. The broker may no longer accept them.
+/// How long a producer that is replaced without a failure may take to deliver its queue. It may be slow, or have outdated
+/// credentials.
 const OUTDATED_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
@@ -147,10 +148,15 @@ impl KafkaSink {
     /// or the certificate of a running producer.
     pub(super) fn replace_outdated_producer(&mut self, now: Instant) {
         if matches!(self.mode, SinkPhase::Producing { .. }) && self.producers.are_outdated() {
-            self.drain("credentials", "its credentials have been renewed".to_owned(), false, now);
-            if let SinkPhase::Draining { purge_at, .. } = &mut self.mode {
-                *purge_at = Some(now + OUTDATED_TIMEOUT);
-            }
+            self.replace_producer("credentials", "its credentials have been renewed".to_owned(), now);
+        }
+    }
+
+    /// Begins a drain in which the producer may first deliver its queue.
+    pub(super) fn replace_producer(&mut self, reason: &'static str, text: String, now: Instant) {
+        self.drain(reason, text, false, now);
+        if let SinkPhase::Draining { purge_at, .. } = &mut self.mode {
+            *purge_at = Some(now + OUTDATED_TIMEOUT);
         }
     }
 
@@ -214,13 +220,20 @@ impl KafkaSink {
         let mut problems = BTreeMap::new();
         let mut transient = false;
         let mut poison = 0;
+        let is_on_trial = self.producers.is_direct && self.producers.choice.is_on_trial(now);
         for mut report in failed {
             if let (Code::PurgeQueue | Code::Fatal, Some(fatal)) = (report.code, fatal) {
                 report.code = fatal;
             }
             let topic = self.topics.id(&report.record.topic);
             let is_proven = identified.contains(&report.ticket) || self.producers.was_alone_in_batch(&report.record);
-            match classify(report.code, is_proven, report.detail.as_deref()) {
+            if injected_bug!(DropsTheRecordsOfAFailedTrial) && is_on_trial {
+                self.pending.settle(report.ticket);
+                self.pending.duplicates.push(Ticket(report.ticket));
+                continue;
+            }
+            let cause = classify(report.code, is_proven, report.detail.as_deref());
+            match self.judge_failure(cause, is_on_trial, now) {
                 FailureCause::Poison(reason) => {
                     poison += 1;
                     deliveries.push(self.mark_poison(&report, reason));
@@ -300,6 +313,7 @@ impl KafkaSink {
             None => {}
             Some(Ok(())) => self.brokers.other_cluster = None,
             Some(Err(FailedProof::NotConnected)) => {
+                self.producers.on_own_failure("could not connect to a broker", now);
                 self.brokers.other_cluster = None;
                 self.back_off(now);
             }
@@ -313,7 +327,7 @@ impl KafkaSink {
         }
     }
 
-    fn restart_producer(&mut self, now: Instant) {
+    pub(super) fn restart_producer(&mut self, now: Instant) {
         if let Err(error) = self.producers.restart(self.topics.batch_size, &*self.client) {
             self.on_creation_error(&error, now);
         }
@@ -322,6 +336,7 @@ impl KafkaSink {
     pub(super) fn on_creation_error(&mut self, error: &KafkaError, now: Instant) {
         tracing::warn!(%error, "could not create a Kafka producer; retrying");
         self.brokers.error = Some(Diagnosis::new(error.to_string(), ""));
+        self.producers.on_own_failure("could not be created", now);
         self.back_off(now);
     }
 

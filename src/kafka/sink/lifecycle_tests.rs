@@ -58,7 +58,7 @@ impl ScriptedClient {
 }
 
 impl Client for ScriptedClient {
-    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(&self, kind: ProducerFailureMode, _: bool, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
         self.cluster().producers += 1;
         self.cluster().roles.insert(generation, kind.role());
         Ok(Box::new(ScriptedProducer { client: self.clone(), generation, cluster: self.cluster().bootstrap }))

@@ -18,6 +18,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
 
 use super::backoff;
+use super::choice::ProducerChoice;
 use super::held::HoldQueueId;
 use super::isolation::Isolation;
 use super::pending::PendingRecord;
@@ -27,11 +28,13 @@ use super::pool::member::MemberSettings;
 use super::pool::sizer::PoolSizer;
 use super::pool::{Destination, NotSent, ProducerPool};
 use super::proof::FailedProof;
-use crate::config::{ProducerKind, Settings};
+use crate::config::Settings;
 use crate::kafka::client::{Client, RecordProducer, wire_size};
 use crate::kafka::mailbox::DeliveredReport;
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
 use crate::message::router::Record;
+
+mod probe;
 
 /// The time within which the first producer or the oversize producer must reach the cluster. It doubles with each
 /// replacement, because the relay cannot continue without them however slow their connections are.
@@ -44,6 +47,10 @@ pub(crate) struct Producers {
     pool: ProducerPool,
     /// Whether the producer forms its own requests from all partitions, so that it needs no help from the pool.
     pub(super) is_direct: bool,
+    /// The producer that the next restart creates.
+    pub(super) choice: ProducerChoice,
+    /// A direct producer that only shows whether it can reach the cluster, and the time of its creation.
+    probe: Option<(Box<dyn RecordProducer>, Instant)>,
     sizer: PoolSizer,
     /// This is `None` if the user has set `linger.ms`, which then applies to every record.
     flushes: Option<FlushLimiter>,
@@ -85,11 +92,13 @@ pub(crate) enum SendResult {
 
 impl Producers {
     pub(crate) fn new(settings: &Settings, now: Instant) -> Producers {
-        let is_direct = settings.kafka.producer == ProducerKind::Direct;
+        let choice = ProducerChoice::new(settings, now);
         let has_own_linger = settings.kafka.properties.contains_key("linger.ms");
         Producers {
             pool: ProducerPool::default(),
-            is_direct,
+            is_direct: choice.is_direct(),
+            choice,
+            probe: None,
             sizer: PoolSizer::new(settings.kafka.max_producers, now),
             flushes: if has_own_linger { None } else { Some(FlushLimiter::default()) },
             first_settings: MemberSettings::new(settings, PoolRole::First),
@@ -111,6 +120,7 @@ impl Producers {
     /// Closes all producers, and starts a pool of one.
     pub(crate) fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
         self.close();
+        self.is_direct = self.choice.is_direct();
         self.sizer.shrink_to(1, Instant::now());
         let kind = if self.isolation.is_on() {
             ProducerFailureMode::Isolating
@@ -130,7 +140,7 @@ impl Producers {
         client: &dyn Client,
     ) -> KafkaResult<(Box<dyn RecordProducer>, u32)> {
         self.last_generation = self.last_generation.wrapping_add(1);
-        Ok((client.producer(kind, self.last_generation)?, self.last_generation))
+        Ok((client.producer(kind, self.is_direct, self.last_generation)?, self.last_generation))
     }
 
     pub(crate) fn close(&mut self) {
@@ -140,6 +150,7 @@ impl Producers {
         self.pool.close();
         self.oversize_in_flight = None;
         self.close_oversize();
+        self.close_probe();
     }
 
     fn close_oversize(&mut self) {
@@ -226,8 +237,8 @@ impl Producers {
         self.pool.active_count()
     }
 
-    pub(crate) fn is_pool_exhausted(&self, now: Instant) -> bool {
-        self.sizer.is_exhausted(now)
+    pub(crate) fn is_pool_exhausted(&self, duration: Duration, now: Instant) -> bool {
+        !self.is_direct && self.sizer.is_exhausted(duration, now)
     }
 
     /// Resets the pool after a drain, so that a partition whose first record was rejected no longer waits for it.
@@ -422,6 +433,7 @@ impl Producers {
         report: &DeliveredReport,
         now: Instant,
     ) -> Option<PartitionId> {
+        self.choice.on_delivery(record.bytes, now.saturating_duration_since(record.sent_at));
         if self.on_oversize_report(report.ticket, report.generation) {
             return None;
         }

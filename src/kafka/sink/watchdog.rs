@@ -96,6 +96,7 @@ impl KafkaSink {
         if matches!(self.mode, SinkPhase::Producing { .. })
             && let Some(text) = self.take_stall(result.reachable, result.healthy, now)
         {
+            self.producers.on_own_failure("got no response", now);
             self.drain("stalled", text, true, now);
             self.producers.spare_first(now);
         }

@@ -41,10 +41,10 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering_slow() {
         relay.metric("walpost_warning", "connection_shortage") == Some(1.0)
     });
     let expected = load.stop();
-    let remedy = relay.status()["warnings"][0]["remedy"].to_string();
-    assert!(remedy.contains("kafka.producer") && remedy.contains("direct"), "{remedy}");
+    let warning = relay.status()["warnings"][0].to_string();
+    assert!(warning.contains("kafka.producer selects it") && warning.contains("auto"), "{warning}");
     wait_for(seconds(30), "doctor to repeat the advice", || {
-        fixture.walpost("doctor --json").output(seconds(60)).stdout.contains("WALPOST_KAFKA_PRODUCER")
+        fixture.walpost("doctor --json").output(seconds(60)).stdout.contains("kafka.producer selects it")
     });
     kafka.wait_arrived(&workload, &expected, seconds(60));
     let acknowledgement = relay.status()["recent"]["acknowledgement_p50_seconds"].as_f64();
@@ -53,6 +53,40 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering_slow() {
     // The next burst needs no new producer ids.
     hold(seconds(2), "an idle relay keeps its producers", || producers(&relay) == 3);
     assert_eq!(relay.metric("walpost_kafka_producers", ""), Some(3.0));
+    relay.stop();
+    let report = kafka.verify(&workload, &expected);
+    report.assert_at_least_once();
+    assert!(report.repeated.is_empty(), "{report}");
+}
+
+#[test]
+fn the_direct_producer_replaces_an_exhausted_pool_without_duplicates_or_reordering_slow() {
+    let kafka = delayed(Kafka::turn_on_two_brokers());
+    let postgres = Postgres::start_major(MAJOR);
+    let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    fixture.brokers = kafka.proxied_bootstrap();
+    let workload = fixture.workload().writers(2).transactions_per_second(40);
+    workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
+    let start = || fixture.walpost("run").env("WALPOST_KAFKA_MAX_PRODUCERS", "1").spawn();
+    let is_direct = |relay: &Walpost| relay.status()["producers"]["direct"] == true;
+    let relay = start();
+    relay.wait_streaming();
+    assert!(!is_direct(&relay));
+
+    let load = workload.start();
+    wait_for(seconds(60), "the switch", || is_direct(&relay));
+    assert!(relay.status()["producers"]["reason"].to_string().contains("kept waiting"));
+    assert_eq!(relay.log().matches("the direct producer takes over").count(), 1);
+    let committed = load.committed();
+    wait_for(seconds(60), "more rows", || load.committed() > committed + 500);
+    relay.stop();
+
+    // Nothing is stored, so the next process makes the same decision again.
+    let relay = start();
+    relay.wait_log("the direct producer takes over", seconds(60));
+    let expected = load.stop();
+    kafka.wait_arrived(&workload, &expected, seconds(60));
+    assert_eq!(relay.metric("walpost_retries_total", "switch"), Some(1.0), "{}", relay.log_tail());
     relay.stop();
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();

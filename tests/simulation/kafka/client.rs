@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use tokio::time::Instant;
-use walpost::config::{ProducerKind, Settings};
+use walpost::config::Settings;
 use walpost::kafka::client::{Client, RecordProducer};
 use walpost::kafka::direct::engine::Engine;
 use walpost::kafka::direct::options::Limits;
@@ -61,9 +61,14 @@ impl SimulatedKafkaClient {
 }
 
 impl Client for SimulatedKafkaClient {
-    fn producer(&self, kind: ProducerFailureMode, generation: u32) -> Result<Box<dyn RecordProducer>, KafkaError> {
+    fn producer(
+        &self,
+        kind: ProducerFailureMode,
+        is_direct: bool,
+        generation: u32,
+    ) -> Result<Box<dyn RecordProducer>, KafkaError> {
         let mut state = self.world.lock();
-        let direct = (self.settings.kafka.producer == ProducerKind::Direct).then(|| {
+        let direct = is_direct.then(|| {
             let seeds = Vec::from_iter((0..state.kafka.brokers.len()).map(|broker| broker.to_string()));
             DirectProducer::new(Engine::new(Limits::new(&self.settings, kind), seeds.iter().map(String::as_str)))
         });

@@ -26,10 +26,9 @@ const HALVE_EVERY: Duration = Duration::from_secs(1);
 /// The additional connections may be the cause of a failure that occurs this soon after the pool has grown.
 const PROBATION: Duration = Duration::from_secs(60);
 const GROWTH_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// A pool is too small if it cannot grow, and a record still waits behind this many other partitions for this long. A
-/// shorter interruption than the last of these does not count.
+/// A pool is too small if it cannot grow, and a record still waits behind this many other partitions. An
+/// interruption that is shorter than the gap does not count.
 const EXHAUSTED_COMPETITORS: f64 = 1.0;
-const EXHAUSTED_FOR: Duration = Duration::from_secs(10);
 const EXHAUSTED_GAP: Duration = Duration::from_secs(3);
 /// A limit that the brokers have shown applies for this long.
 const LIMIT_LASTS: Duration = Duration::from_secs(1800);
@@ -146,9 +145,9 @@ impl PoolSizer {
         self.size
     }
 
-    /// Whether partitions keep waiting for connections, although the pool has its largest size.
-    pub(crate) fn is_exhausted(&self, now: Instant) -> bool {
-        self.exhausted.is_some_and(|(first, latest)| latest >= first + EXHAUSTED_FOR && now < latest + EXHAUSTED_GAP)
+    /// Whether partitions have kept waiting for connections for `duration`, although the pool has its largest size.
+    pub(crate) fn is_exhausted(&self, duration: Duration, now: Instant) -> bool {
+        self.exhausted.is_some_and(|(first, latest)| latest >= first + duration && now < latest + EXHAUSTED_GAP)
     }
 
     fn end_sample(&mut self, now: Instant) {
@@ -264,7 +263,11 @@ mod tests {
             (4, calm, false),
         ] {
             fixture.run(seconds, load);
-            assert_eq!(fixture.sizer.is_exhausted(fixture.now), is_exhausted, "after {seconds} s");
+            assert_eq!(
+                fixture.sizer.is_exhausted(Duration::from_secs(10), fixture.now),
+                is_exhausted,
+                "after {seconds} s"
+            );
         }
     }
 
