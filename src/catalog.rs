@@ -69,6 +69,11 @@ pub struct DatabaseIdentity {
 }
 
 impl DatabaseIdentity {
+    /// Returns a text that is the same at every address of the database.
+    pub fn id(&self) -> String {
+        format!("{}/{}", self.system_identifier, self.database_oid)
+    }
+
     /// Returns whether both identities have the same cluster and database, regardless of the timeline.
     pub fn same_database(&self, other: &DatabaseIdentity) -> bool {
         self.system_identifier == other.system_identifier && self.database_oid == other.database_oid

@@ -8,6 +8,7 @@ mod completions;
 mod config;
 mod console;
 pub mod exit;
+mod default_slot;
 mod demo;
 pub mod doctor;
 mod find;
@@ -77,26 +78,30 @@ pub fn execute(cli: &ParsedArguments) -> u8 {
 async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible {
     let environment = Environment::from_process();
     let events = Events::default();
-    let settings = || configure(cli, &environment, events.clone());
+    let settings = async || {
+        let settings = configure(cli, &environment, events.clone())?;
+        default_slot::require_intended(&cli.command, &settings).await?;
+        Fallible::Ok(settings)
+    };
     match &cli.command {
-        Command::Run(args) => args.run(&settings()?, events.clone(), console).await,
-        Command::Setup(args) => args.run(&settings()?, console).await,
-        Command::Doctor(args) => args.run(&settings()?, console).await,
-        Command::Status(args) => args.run(&settings()?, console).await,
-        Command::Recover(args) => args.run(&settings()?, console).await,
-        Command::Backfill(args) => args.run(&settings()?, console).await,
-        Command::Parked(args) => args.run(&settings()?, console).await,
-        Command::Find(args) => args.run(&settings()?, console).await,
-        Command::Phantoms(args) => args.run(&settings()?, console).await,
-        Command::TakeOver(args) => args.run(&settings()?, console).await,
-        Command::Teardown(args) => args.run(&settings()?, console).await,
-        Command::Replay(args) => args.run(&settings()?, console).await,
-        Command::Prune(args) => args.run(&settings()?, console).await,
-        Command::HandBack(args) => args.run(&settings()?, console).await,
-        Command::Bench(args) => args.run(&settings()?, console).await,
-        Command::Tail(args) => args.run(&settings()?).await,
-        Command::Top => top::run(&settings()?).await,
-        Command::Demo => settings().map(|_| demo::run())?.await,
+        Command::Run(args) => args.run(&settings().await?, events.clone(), console).await,
+        Command::Setup(args) => args.run(&settings().await?, console).await,
+        Command::Doctor(args) => args.run(&settings().await?, console).await,
+        Command::Status(args) => args.run(&settings().await?, console).await,
+        Command::Recover(args) => args.run(&settings().await?, console).await,
+        Command::Backfill(args) => args.run(&settings().await?, console).await,
+        Command::Parked(args) => args.run(&settings().await?, console).await,
+        Command::Find(args) => args.run(&settings().await?, console).await,
+        Command::Phantoms(args) => args.run(&settings().await?, console).await,
+        Command::TakeOver(args) => args.run(&settings().await?, console).await,
+        Command::Teardown(args) => args.run(&settings().await?, console).await,
+        Command::Replay(args) => args.run(&settings().await?, console).await,
+        Command::Prune(args) => args.run(&settings().await?, console).await,
+        Command::HandBack(args) => args.run(&settings().await?, console).await,
+        Command::Bench(args) => args.run(&settings().await?, console).await,
+        Command::Tail(args) => args.run(&settings().await?).await,
+        Command::Top => top::run(&settings().await?).await,
+        Command::Demo => settings().await.map(|_| demo::run())?.await,
         Command::Config(config::ConfigCommand::Import(args)) => args.run(cli, &environment, console).await,
         Command::Config(command) => config::run(cli, command, &environment, console, &mut Printable(io::stderr())),
         Command::Completions(args) => Ok(completions::run(args, console)?),

@@ -46,6 +46,7 @@ mod checkpoint_tracker;
 pub(crate) mod joiner;
 mod parking;
 pub(crate) mod phantoms;
+pub(crate) mod first_start;
 pub(crate) mod polled_rows;
 pub mod protocol;
 mod publisher;

@@ -18,6 +18,7 @@ pub(crate) mod order;
 pub(crate) mod newest_rows;
 pub(crate) mod partitions;
 pub(crate) mod polling_relay;
+pub(crate) mod pre_slot_rows;
 pub(crate) mod poller_marks;
 pub mod reader;
 pub mod receipts;

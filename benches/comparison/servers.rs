@@ -117,7 +117,7 @@ impl Servers {
     /// Runs `walpost setup`, which creates the publication and the slot if they are missing. It adopts an existing
     /// slot.
     pub fn set_up_walpost(&self, slot: &str) {
-        self.walpost("setup", slot).succeeds(seconds(60));
+        self.walpost("setup --accept-gap", slot).succeeds(seconds(60));
     }
 
     /// Creates a slot if the peer needs one, and returns its name.
@@ -175,6 +175,7 @@ impl Servers {
     /// Sets up an outbox with `shards` slots, which receive every row that is committed afterwards.
     pub fn divide(&self, outbox: &str, shards: u64) {
         self.walpost(&format!("setup --shards {shards}"), outbox).succeeds(seconds(60));
+        self.set_up_walpost(outbox);
     }
 
     /// Tears down a sharded outbox, which drops all its slots.

@@ -444,7 +444,7 @@ tests:
     input_series:
       - *a
       - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x30"}
-      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="backlog"}', values: "1x30"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="unmarked_rows"}', values: "1x30"}
       - {series: 'walpost_warning{job="walpost", instance="a:9464", name="polling_relay"}', values: "0x4 1x4 0x20"}
       - {series: 'walpost_connectors_restarted{job="walpost", instance="a:9464", shard="0"}', values: "0x19 1x10"}
     promql_expr_test:

@@ -18,8 +18,11 @@ ON CONFLICT (slot_name, table_oid) DO NOTHING
 DELETE FROM walpost.backlogs WHERE slot_name = $1::text
 
 -- name: slot_xmin
--- Returns the slot's catalog_xmin as a 64-bit transaction id. $1 slot.
-SELECT next.id - age(s.catalog_xmin)
+-- Returns a 64-bit transaction id below which a slot sends nothing. The slot's catalog_xmin can come from an older slot
+-- of the server, so the newest entry of the publication also counts. $1 slot, $2 publication.
+SELECT next.id - least(age(s.catalog_xmin), (
+    SELECT min(age(r.xmin)) - 1 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
+    WHERE p.pubname = $2::text AND age(r.xmin) > 0))
 FROM pg_replication_slots s, (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int8) next (id)
 WHERE s.slot_name = $1::text AND s.catalog_xmin IS NOT NULL
 
@@ -28,3 +31,12 @@ WHERE s.slot_name = $1::text AND s.catalog_xmin IS NOT NULL
 -- including subtransactions. Because ids wrap around, a row that is older than 2^31 transactions has a negative age.
 (age(xmin) > age(pg_snapshot_xmax('{snapshot}'::pg_snapshot)::xid) OR age(xmin) < -100000000)
 AND xmin <> ALL (ARRAY(SELECT id::xid FROM pg_snapshot_xip('{snapshot}'::pg_snapshot) AS open (id)))
+
+-- name: has_pages
+-- Returns whether a table can have any row. This needs no privilege on it. $1 its oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT EXISTS (SELECT FROM tree WHERE pg_relation_size(oid) > 0)
+
+-- name: count
+-- The placeholders are outbox_messages, is_counted and row_limit.
+SELECT count(*) FROM (SELECT FROM outbox_messages WHERE is_counted LIMIT row_limit) counted

@@ -20,6 +20,7 @@ mod certificates;
 mod connection;
 mod exposure;
 mod failover;
+mod first_start;
 mod hosts;
 mod kafka;
 mod leader;
@@ -64,6 +65,7 @@ pub async fn run(
     if kafka.checks.iter().any(|check| check.name == rows::SCHEDULE) {
         postgres.checks.retain(|check| check.name != rows::SCHEDULE || check.outcome != CheckSeverity::Ok);
     }
+    first_start::add_to(&mut postgres.checks, settings, kafka.kafka_cluster_id.as_deref()).await;
     let cluster = kafka::same_cluster(&settings.postgres.slot, &postgres, &kafka);
     let checks = [
         postgres.checks,

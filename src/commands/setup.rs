@@ -17,7 +17,6 @@ use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, re
 use crate::postgres::Client;
 use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use crate::store::interval;
-use crate::store::pre_slot_rows::SlotCreationSnapshot;
 use crate::store::shard_layout::{self, ShardState};
 use crate::store::steps::{self, FingerprintUpdate, StepError};
 use crate::store::table_list::Watches;
@@ -32,6 +31,7 @@ mod gap;
 mod install;
 mod migration;
 mod parked;
+mod pre_slot_rows;
 mod print;
 mod reshard;
 mod scheduled;
@@ -52,9 +52,6 @@ pub struct SetupArgs {
     /// Set by `run --setup`.
     #[arg(skip)]
     pub at_start: bool,
-    /// Whether the relay goes on to publish the rows that precede the slot.
-    #[arg(skip)]
-    pub publishes_first_rows: bool,
     /// Set by `take-over`, which is responsible for the rows that are older than the slot. It is saved before the slot
     /// is created, so that no relay can start without those rows.
     #[arg(skip)]
@@ -91,7 +88,7 @@ pub struct SetupArgs {
     /// Take over the parked messages that a slot with another name has left behind when it was torn down
     #[arg(long, value_name = "SLOT", conflicts_with = "print")]
     pub adopt_parked: Option<String>,
-    /// Continue after a lost slot or a gap without recovering, and print which rows may be missing
+    /// Continue without the rows that the slot has missed or that precede it, and print which rows may be missing
     #[arg(long)]
     pub accept_gap: bool,
     /// With --accept-gap, do not ask for confirmation on a terminal
@@ -128,6 +125,7 @@ impl SetupArgs {
             Ok((_, session)) => {
                 let mut setup = Setup { client: &session, args: self, out };
                 setup.run(settings).await?;
+                setup.announce_first_start(settings).await?;
                 setup.warn_about_topics(settings).await
             }
             Err(error) if self.print => {
@@ -242,6 +240,9 @@ impl Setup<'_> {
         if !self.args.print {
             self.inherit_parked(outbox).await?;
             self.finish_tables(outbox, &watches).await?;
+            if self.args.accept_gap || self.args.takes_over.is_some() {
+                self.accept_pre_slot_rows(outbox).await?;
+            }
         }
         Ok(())
     }
@@ -323,25 +324,25 @@ impl Setup<'_> {
             take_over.save(self.client, &outbox.postgres.slot).await?;
         }
         self.add_tables(outbox, &database, gap == GapDecision::None).await?;
-        let mut before_slot = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
-        if database.slot.is_some() && database.checkpoint.is_none() {
-            before_slot = SlotCreationSnapshot::of_existing_slot(self.client, &outbox.postgres.slot).await?;
-        }
+        let created_in = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
         let current = inspect(self.client, outbox).await?;
         if let Err(problem) = current.all_tables(self.client, outbox).await? {
             writeln!(self.out, "warning: a relay cannot stream yet: {problem}")?;
         }
-        if gap != GapDecision::None || database.checkpoint.is_none() {
-            self.create_checkpoint(outbox, &current).await?;
-        }
-        if let Some(before_slot) = before_slot
-            && shard_filter.is_none()
+        let is_first_slot = database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
             && self.args.takes_over.is_none()
-            && database.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)
-        {
-            for table in &outbox.tables() {
-                self.save_pre_slot_rows(table, &before_slot).await?;
-            }
+            && !self.is_successor(outbox).await?;
+        if gap == GapDecision::None && database.checkpoint.is_some() {
+            return Ok(());
+        }
+        if !is_first_slot {
+            return self.create_checkpoint(outbox, &current).await;
+        }
+        // A relay that is waiting can start as soon as it finds the checkpoint.
+        self.store_snapshot(outbox, created_in.clone()).await?;
+        self.create_checkpoint(outbox, &current).await?;
+        if let Some(snapshot) = created_in {
+            self.count_pre_slot_rows(outbox, snapshot).await?;
         }
         Ok(())
     }

@@ -6,17 +6,20 @@ use std::time::Duration;
 
 use crate::catalog::scheduled::{self, ScheduledTable};
 use crate::catalog::{checkpoint, slot};
-use crate::commands::Console;
+use crate::commands::{Console, default_slot};
 use crate::config::{AutoRecover, Outbox, Settings};
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::{connect, outbox, shards};
 use crate::relay::session::slot_status;
-use crate::status::client::{RequestError, StatusResponse, TIMEOUT, request_status};
+use crate::status::client::{RequestError, TIMEOUT, request_status};
 use crate::status::{
     RecentActivity, ScheduledStatus, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness,
 };
 use crate::store::definition;
-use crate::store::shards::index_in_name;
+use crate::store::other_outboxes::Intent;
+
+mod other_relay;
 
 /// The timeout for reading the slot's state from Postgres.
 const SLOT_WITHIN: Duration = Duration::from_secs(15);
@@ -36,24 +39,27 @@ pub struct StatusArgs {
 
 impl StatusArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
-        let is_ready = run(settings, self.json, read_slot(settings), count_parked(settings), console).await?;
+        let other_slot = default_slot::problem(settings, Intent::Use);
+        let is_ready =
+            run(settings, self.json, read_slot(settings), count_parked(settings), other_slot, console).await?;
         if self.check && !is_ready { Err(Failure::reported(FailureKind::CheckFailed)) } else { Ok(()) }
     }
 }
 
 /// Prints the status to `out`, and returns whether the configured relay responded and both it and its leader are ready.
-/// `slot_lookup` reads the slot and its lag from Postgres, and `parked_lookup` counts the parked messages. They are
-/// awaited only if no relay responds.
+/// `slot_lookup` reads the slot and its lag from Postgres, `parked_lookup` counts the parked messages, and
+/// `other_slot_lookup` finds the slot that was probably meant. They are awaited only if no relay responds.
 async fn run(
     settings: &Settings,
     json: bool,
     slot_lookup: impl Future<Output = Option<(SlotStatus, Option<u64>)>>,
     parked_lookup: impl Future<Output = Option<u64>>,
+    other_slot_lookup: impl Future<Output = Option<Diagnosis>>,
     out: &mut dyn Write,
 ) -> io::Result<bool> {
     match request_status(&settings.http, TIMEOUT).await {
         Ok(answer) => {
-            let note = other_slot_note(settings, &answer);
+            let note = other_relay::note(settings, &answer).await;
             let is_ready = note.is_none() && answer.status.outbox_state().is_ready();
             if json {
                 if let Some(note) = note {
@@ -66,10 +72,15 @@ async fn run(
             Ok(is_ready)
         }
         Err(error) => {
-            let lookups = futures_util::future::join(slot_lookup, parked_lookup);
-            let (slot, parked) = tokio::time::timeout(SLOT_WITHIN, lookups).await.unwrap_or_default();
+            let lookups = futures_util::future::join3(slot_lookup, parked_lookup, other_slot_lookup);
+            let (slot, parked, other_slot) = tokio::time::timeout(SLOT_WITHIN, lookups).await.unwrap_or_default();
             let mut status = without_relay(settings, &error, slot);
             status.parked.messages = parked;
+            if let Some(Diagnosis { reason, remedy }) = other_slot {
+                status = Status { version: status.version, ..Status::of(State::NotRunning) };
+                status.reason = Some(format!("{error}. In addition, {reason}"));
+                status.remedy = Some(remedy);
+            }
             if status.lag_bytes.is_some() {
                 status.scheduled = tokio::time::timeout(SLOT_WITHIN, count_scheduled(settings)).await.ok().flatten();
             }
@@ -88,22 +99,6 @@ fn installed_runbook() -> String {
     let binary = std::env::current_exe().unwrap_or_default();
     let installed = binary.ancestors().nth(2).map(|prefix| prefix.join("share/doc/walpost").join(IN_SOURCES));
     installed.filter(|path| path.exists()).map_or_else(|| IN_SOURCES.to_owned(), |path| path.display().to_string())
-}
-
-/// Returns a warning if the relay that responded is not the configured one.
-fn other_slot_note(settings: &Settings, answer: &StatusResponse) -> Option<String> {
-    let slot = answer.status.slot.name.as_ref().filter(|slot| !is_configured(settings, slot))?;
-    Some(format!(
-        "the relay at {} reads slot {slot:?} instead of the configured slot {:?} (postgres.slot, --slot), so this is \
-         the status of another relay. Pass the address of the intended relay with --http.",
-        answer.from, settings.postgres.slot
-    ))
-}
-
-/// Whether `slot` is the configured slot or one of its shards, whose names end with a generation and an index.
-fn is_configured(settings: &Settings, slot: &str) -> bool {
-    let index = index_in_name(&settings.postgres.slot, slot);
-    slot == settings.postgres.slot || index.is_some_and(|index| settings.shard.is_none_or(|own| own == index))
 }
 
 fn without_relay(settings: &Settings, error: &RequestError, found: Option<(SlotStatus, Option<u64>)>) -> Status {
@@ -255,7 +250,7 @@ mod tests {
 
     async fn printed(settings: &Settings, json: bool, slot: Option<(SlotStatus, Option<u64>)>) -> String {
         let mut out = Vec::new();
-        run(settings, json, async { slot }, async { None }, &mut out).await.unwrap();
+        run(settings, json, async { slot }, async { None }, async { None }, &mut out).await.unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -304,13 +299,6 @@ mod tests {
         let text = printed(&settings_with(Some(server.address())), false, None).await;
         assert!(text.starts_with("note") && text.contains("reads slot \"other\" instead of"), "{text}");
         server.stop().await;
-    }
-
-    #[test]
-    fn a_relay_of_one_shard_matches_the_configured_slot() {
-        let settings = Settings { shard: Some(1), ..Settings::default() };
-        let slots = ["walpost", "walpost_3_1", "walpost_3_0", "walpost_eu_1", "walpost2_3_1"];
-        assert_eq!(slots.map(|slot| is_configured(&settings, slot)), [true, true, false, false, false]);
     }
 
     #[tokio::test]

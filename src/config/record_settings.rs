@@ -61,6 +61,8 @@ pub struct RecordSettingsState {
     pub stored_use: StoredSettingsUse,
     /// Whether `postgres.table` was given.
     pub names_table: bool,
+    /// Whether `postgres.slot` was given.
+    pub names_slot: bool,
     /// `None` until the stored settings have been read.
     pub comparison: Option<SettingsComparison>,
 }
@@ -137,6 +139,7 @@ impl RecordSettingsState {
         RecordSettingsState {
             own: RecordSettings { values: values("", &settings.main.topic), tables },
             names_table: given().any(|setting| setting.key == "postgres.table"),
+            names_slot: given().any(|setting| setting.key == "postgres.slot"),
             ..RecordSettingsState::default()
         }
     }

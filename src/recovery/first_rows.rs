@@ -14,7 +14,7 @@ use crate::postgres::Client;
 use crate::relay::table_publisher::show_first_rows_wait;
 use crate::status::Telemetry;
 use crate::store::table_list::RowRange;
-use crate::store::{checkpoint, new_tables, parked, table_list};
+use crate::store::{checkpoint, new_tables, parked};
 use crate::table::recovery;
 use crate::units::counted;
 
@@ -33,11 +33,9 @@ pub(crate) async fn publish(
     let mut is_needed = recovery::is_under_way(Some(&checkpoint));
     for InspectedTable { table, facts, .. } in tables {
         let rows = new_tables::first_rows(new_tables::find(client, facts.oid).await?.as_ref(), rows);
-        let (has_wanted, has_left) =
-            rows.conditions(table, facts, &columns::mapping(table, facts)?).has_rows(client, facts).await?;
-        is_needed |= has_wanted;
-        if has_left {
-            table_list::leave_rows(client, table, facts).await?;
+        if !is_needed && rows != RowRange::None {
+            (is_needed, _) =
+                rows.conditions(table, facts, &columns::mapping(table, facts)?).has_rows(client, facts).await?;
         }
     }
     if !is_needed {

@@ -278,7 +278,12 @@ impl Recovery<'_> {
     ) -> Fallible<Vec<TableRowSelection>> {
         let joined = JoinRecord::read_all(&self.control, outbox).await?;
         let is_late_backfill = situation.is_late_backfill;
-        let undecided = if is_late_backfill { table_list::undecided(&self.control, outbox).await? } else { Vec::new() };
+        let is_first_backfill = self.kind.is_backfill() && situation.is_unused;
+        let undecided = if is_late_backfill || is_first_backfill {
+            table_list::undecided(&self.control, outbox).await?
+        } else {
+            Vec::new()
+        };
         let range = rules::row_range(self.kind, plan.horizon);
         let occasion = Occasion::Slot { slot: plan.slot, is_late_backfill };
         let mut tables = Vec::new();
@@ -321,7 +326,8 @@ impl Recovery<'_> {
             remedy += ". If it has deleted each sent row instead, a backfill is possible only before the first \
                        `walpost run`, so publish the remaining rows with `walpost replay`";
         } else if self.kind.is_backfill() {
-            remedy += ", or set after_publish = \"delete\" if it deletes each row that it has sent";
+            remedy += ", or set after_publish = \"delete\" if it deletes each row that it has sent. If no row has \
+                       been published, first start `walpost run`, which publishes the rows or allows this command to";
         }
         Failure::new(FailureKind::Usage, reason, remedy)
     }

@@ -23,7 +23,7 @@ use crate::store::gaps::{Gap, GapDetails};
 use crate::store::new_tables::{self, NewTable};
 use crate::store::parked::recognition::ParkedRows;
 use crate::store::table_list::RowRange;
-use crate::store::{interval, pre_slot_rows, shards};
+use crate::store::{interval, shards};
 use crate::table::evidence::InspectedOutbox;
 use crate::table::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::table::last_row::LastRowWatch;
@@ -334,9 +334,8 @@ impl TableToRead<'_> {
     async fn statement(&self, relation: &Relation, selection: &Selection, recent: &RecentOrder) -> Fallible<String> {
         let TableToRead { client, kind, table, facts, mapping, .. } = *self;
         let mark = mapping.mark().map(|mark| mark.value.as_str());
-        let is_backfill_of_queue = matches!(kind, RecoveryKind::Backfill) && pre_slot_rows::is_queue(table, facts);
         let is_backfill_with_marks = kind.is_backfill() && mark.is_some();
-        let order_by = if is_backfill_of_queue || is_backfill_with_marks {
+        let order_by = if matches!(kind, RecoveryKind::Backfill) || is_backfill_with_marks {
             let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
             order::of_old_rows(client, facts, mapping, self.columns, &is_unpublished).await?
         } else {

@@ -115,6 +115,42 @@ pub(super) async fn may_have_other_records(outbox: &Outbox, topics: Vec<Arc<str>
     tokio::task::spawn_blocking(move || !topics.into_iter().all(has_only_own_records)).await.unwrap_or(true)
 }
 
+/// What the topics of some tables contain.
+pub(super) enum TopicContents {
+    Empty,
+    /// This topic has records.
+    HasRecords(Arc<str>),
+    /// The reason why the topics could not be examined.
+    Unknown(String),
+}
+
+/// Examines the topics that some rows of `tables` go to.
+pub(super) async fn topic_contents(client: &Client, outbox: &Outbox, tables: &[&Table]) -> TopicContents {
+    if outbox.kafka.brokers.is_none() {
+        return TopicContents::Unknown("kafka.brokers is not set".to_owned());
+    }
+    let mut records = BTreeMap::new();
+    for table in tables.iter().take(TOPICS_MAX) {
+        if !matches!(timeout(ROWS_TIMEOUT, first_record_of_each_topic(client, table, &mut records)).await, Ok(Some(())))
+        {
+            return TopicContents::Unknown(format!("the rows of {} could not be read and routed", table.own.name));
+        }
+    }
+    let (sampler, settings) = (TopicSampler::default(), outbox.settings());
+    let examine = move || {
+        for topic in records.into_keys() {
+            match sampler.read(&settings, &topic, SampleSize::SMALL) {
+                Ok(sample) if sample.records.is_empty() => {}
+                // The privilege to read is needed only if there are records.
+                Ok(_) | Err(SampleError::Denied) => return TopicContents::HasRecords(topic),
+                Err(error) => return TopicContents::Unknown(error.to_string()),
+            }
+        }
+        TopicContents::Empty
+    };
+    tokio::task::spawn_blocking(examine).await.unwrap_or_else(|error| TopicContents::Unknown(error.to_string()))
+}
+
 async fn records_by_topic(client: &Client, outbox: &Outbox) -> BTreeMap<Arc<str>, Record> {
     let mut records = BTreeMap::new();
     for table in outbox.sample_tables().iter().filter(|_| outbox.kafka.brokers.is_some()) {

@@ -36,6 +36,7 @@ use crate::relay::RunOptions;
 use crate::relay::continuity::{TopicGate, may_have_other_producer};
 use crate::relay::control::{self, ControlConnection};
 use crate::relay::ending::SessionGoal;
+use crate::relay::first_start::FirstStartGate;
 use crate::relay::joiner::{Joiner, TableProblem};
 use crate::relay::phantoms::PhantomWatch;
 use crate::relay::polled_rows;
@@ -58,6 +59,7 @@ use crate::units::Lsn;
 mod begin;
 mod blocked;
 mod checks;
+mod first_start;
 mod queues;
 mod resume;
 mod shard;
@@ -117,6 +119,7 @@ pub(crate) struct SessionStarter {
     goal: SessionGoal,
     /// The checks of existing topics, if this is the first run of the slot.
     topic_gate: Option<TopicGate>,
+    first_start: FirstStartGate,
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
     reservation: Option<ControlConnection>,
     phantoms: PhantomWatch,
@@ -136,7 +139,6 @@ pub(crate) struct SessionStarter {
 #[derive(PartialEq, Eq, Hash)]
 enum StartWarning {
     RowFilter,
-    LeftRows,
     UnmarkedRows,
     /// A warning about the columns of the table with this OID.
     Columns(u32),
@@ -178,6 +180,7 @@ impl SessionStarter {
             version: None,
             slot_facts: None,
             topic_gate: None,
+            first_start: FirstStartGate::default(),
             reservation: None,
             joiner: None,
             table_problem: None,
@@ -247,8 +250,11 @@ impl SessionStarter {
         if reservation.is_some() {
             wait_until_released(&control, &self.outbox.postgres.slot).await?;
         }
-        let StartPlan { inspection, from, tables, .. } =
-            self.plan(&control, kafka_cluster, reservation.is_some()).await?;
+        let plan = self.plan(&control, kafka_cluster, reservation.is_some()).await;
+        if matches!(plan, Err(StartBlocked::Divided(_))) {
+            self.require_first_rows(&control, None, kafka_cluster).await?;
+        }
+        let StartPlan { mut inspection, from, tables, .. } = plan?;
         let postgres = &self.outbox.clone().postgres;
         if let Some(holder) = inspection.slot_holder() {
             // The other relay performs the first run, including the topic checks.
@@ -272,7 +278,8 @@ impl SessionStarter {
         if let Some(why) = polled_rows::skipped_backfill(&control, &self.outbox, &inspection, &tables).await {
             return Err(StartBlocked::Misconfigured(why));
         }
-        self.warn_about_earlier_rows(&control, &inspection, &tables).await?;
+        self.require_first_rows(&control, Some(&mut inspection), kafka_cluster).await?;
+        self.warn_about_marks(&control, &inspection, &tables).await?;
         self.prepare_topic_gate(&control, &inspection).await?;
         self.join_before_catching_up(&control, &inspection).await?;
         left_behind::inherit(&control, &self.outbox, &self.outbox_name).await?;
@@ -346,6 +353,7 @@ impl SessionStarter {
         let mut inspection = self.inspect(client, holds_slot).await?;
         let outbox = &self.outbox.clone();
         self.slot_facts = Some(inspection.slot.clone());
+        self.telemetry.update(|status| status.database_id = Some(inspection.identity.id()));
         check_settings(&inspection, outbox)?;
         inspection.schema.require_usable()?;
         checks::check_messages(client, &inspection, outbox).await?;

@@ -128,6 +128,8 @@ pub struct Status {
     pub leader: Option<LeaderStatus>,
     /// The database, as `host:port/name`.
     pub database: Option<String>,
+    /// The system identifier of the server and the OID of the database, as `identifier/oid`.
+    pub database_id: Option<String>,
     /// The outbox table, as in the settings. Several tables are separated by commas.
     pub table: Option<String>,
     /// The version of the responding relay.

@@ -263,6 +263,7 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
         phantoms: shards.iter().filter_map(|s| s.phantoms.as_ref()).max_by_key(|last| &last.at).cloned(),
         leader: worst.leader.clone(),
         database: None,
+        database_id: worst.database_id.clone(),
         table: worst.table.clone(),
         state: own.state,
         reason: Some(format!("{name}: {}", worst.reason())),

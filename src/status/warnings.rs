@@ -21,8 +21,6 @@ label_enum! {
         SettingsChanged = "settings_changed",
         /// A polling relay used to mark the rows, and walpost does not.
         UnmarkedRows = "unmarked_rows",
-        /// Unpublished rows are older than the slot.
-        PreSlotRows = "backlog",
         /// Rows were published before they were due.
         EarlyRows = "early_rows",
         /// Partitions keep waiting for the connections of librdkafka's producers.

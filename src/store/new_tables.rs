@@ -1,5 +1,5 @@
-//! Remembers the tables that walpost's own SQL has created before their slot, until a relay has published their first
-//! rows. A table that existed before must never be noted, because another relay may have published its rows.
+//! Remembers the tables whose rows from before the slot a relay publishes by itself, until it has done so. These are the
+//! tables that walpost's own SQL has created, and those that a relay has found to be new.
 //!
 //! The notes are rows of `walpost.table_lists`, which earlier releases ignore. See
 //! [`NEW_TABLE`](crate::stored_state::tables::NEW_TABLE).
@@ -26,8 +26,6 @@ const WHAT: &str = "walpost.table_lists";
 pub(crate) struct NewTable {
     pub oid: u32,
     publication: String,
-    /// In Unix time.
-    created_at: i64,
     /// The key is the position at which a slot begins.
     slots: BTreeMap<String, RowsBeforeSlot>,
 }
@@ -55,7 +53,7 @@ impl NewTable {
 /// Returns the first rows of one table. `common` are those of every table of the outbox.
 pub(crate) fn first_rows(table: Option<&NewTable>, common: RowRange) -> RowRange {
     match (table, common) {
-        (Some(table), RowRange::None) => RowRange::Since(table.created_at),
+        (Some(_), RowRange::None) => RowRange::Unmarked,
         _ => common,
     }
 }

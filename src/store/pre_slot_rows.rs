@@ -1,8 +1,9 @@
 //! `walpost.backlogs` records which rows were in a table before its slot was created. The slot never sends these rows.
 //! If a polling relay marks the rows that it publishes, the unmarked ones reach Kafka only through `walpost backfill`.
 
+use super::first_start::FirstStartNote;
 use crate::catalog::{TableFacts, checkpoint};
-use crate::config::{AfterPublish, Table};
+use crate::config::{AfterPublish, Postgres, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Mapping, PublishedMark};
 use crate::postgres::Client;
@@ -10,15 +11,9 @@ use crate::postgres::query::{self, QueryError};
 
 const WHAT: &str = "walpost.backlogs";
 
-/// The remedy for unpublished rows that are older than the slot.
-pub(crate) const REMEDY: &str = "after the polling relay has stopped, publish them with `walpost backfill \
-                          --where-unpublished` (preferably before the first `walpost run`, because they would \
-                          otherwise follow newer messages with the same keys)";
-
-/// The same remedy for an outbox with shards, which allows no backfill after it has streamed.
-pub(crate) const REMEDY_WITH_SHARDS: &str = "after the polling relay has stopped, publish them with `walpost backfill \
-                                      --where-unpublished`. With shards, this works only before the first `walpost \
-                                      run`";
+/// The remedy for unpublished rows that are older than a slot that is in use.
+pub(crate) const REMEDY: &str = "after any polling relay has stopped, publish them with `walpost backfill \
+                                 --where-unpublished`; they then follow newer messages with the same keys";
 
 /// The remedy if the slot is replaced by shards before these rows were backfilled.
 pub(crate) const REMEDY_AFTER_SHARDING: &str = "`walpost backfill` cannot publish them after the slot has been divided into \
@@ -49,12 +44,11 @@ pub(crate) fn is_queue(table: &Table, facts: &TableFacts) -> bool {
 pub(crate) fn left_in_queue(facts: &TableFacts, rows: i64) -> Diagnosis {
     Diagnosis::new(
         format!("rows of {} that are older than the slot: {rows}. `walpost run` does not publish them", facts.sql()),
-        "if a polling relay deletes each row that it has sent, stop it, and run `walpost backfill --where-unpublished` \
-         before the first `walpost run`. After that run, publish them with `walpost replay --all`",
+        "if no other relay has sent them, publish them with `walpost replay --all`",
     )
 }
 
-/// Returns the warning for the rows from before the slot that may be unpublished, if there are any.
+/// Returns the warning for the rows from before the slot that a relay has left behind, if there are any.
 pub(crate) async fn warning(
     client: &Client,
     table: &Table,
@@ -63,21 +57,25 @@ pub(crate) async fn warning(
     if !is_queue(table, facts) {
         return Ok(of_slot(client, table, facts).await?.map(|rows| Diagnosis::new(rows, REMEDY)));
     }
-    let Some(before_slot) = read(client, &table.postgres.slot, facts.oid).await? else { return Ok(None) };
-    let rows = before_slot.count(client, table, facts).await.filter(|rows| *rows > 0);
-    Ok(rows.map(|rows| left_in_queue(facts, rows)))
+    Ok(count_left(client, table, facts).await?.map(|rows| left_in_queue(facts, rows)))
 }
 
-/// Returns a warning about unmarked rows from before the slot, or `None` if there are none or they are unknown.
+/// Returns a warning about the unmarked rows that a relay has left behind, or `None` if there are none or they are
+/// unknown.
 pub(crate) async fn of_slot(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<String>, QueryError> {
+    let Some(mark) = mark(table, facts) else { return Ok(None) };
+    Ok(count_left(client, table, facts).await?.map(|rows| description(facts, &mark, rows)))
+}
+
+/// Nothing is left behind before the first run, and rows that an operator has given up do not count.
+async fn count_left(client: &Client, table: &Table, facts: &TableFacts) -> Result<Option<i64>, QueryError> {
     let slot = &table.postgres.slot;
-    let mut before_slot = read(client, slot, facts.oid).await?;
-    if before_slot.is_none() && matches!(checkpoint::read(client, slot).await, Ok(None)) {
-        before_slot = SlotCreationSnapshot::of_existing_slot(client, slot).await?;
+    let Some(before_slot) = read(client, slot, facts.oid).await? else { return Ok(None) };
+    let has_streamed = checkpoint::read(client, slot).await?.is_some_and(|checkpoint| !checkpoint.is_unused());
+    if !has_streamed || FirstStartNote::read(client, slot).await?.is_accepted {
+        return Ok(None);
     }
-    let Some((before_slot, mark)) = before_slot.zip(mark(table, facts)) else { return Ok(None) };
-    let rows = before_slot.count(client, table, facts).await.filter(|rows| *rows > 0);
-    Ok(rows.map(|rows| description(facts, &mark, rows)))
+    Ok(before_slot.count(client, table, facts).await.filter(|rows| *rows > 0))
 }
 
 /// Identifies the rows that had been committed when the slot was created.
@@ -107,19 +105,22 @@ impl SlotCreationSnapshot {
             .map(SlotCreationSnapshot::of)
     }
 
-    /// Identifies the rows of transactions older than the slot's `catalog_xmin`, for a slot that walpost did not
-    /// create.
+    pub(crate) fn into_text(self) -> String {
+        self.snapshot
+    }
+
+    /// Identifies the rows that are certainly older than a slot that walpost did not create.
     pub(crate) async fn of_existing_slot(
         client: &Client,
-        slot: &str,
+        postgres: &Postgres,
     ) -> Result<Option<SlotCreationSnapshot>, QueryError> {
+        let params: query::Params<'_> = &[&postgres.slot, &postgres.publication];
         let xid: Option<i64> =
-            query::read(client, "the slot").first(statement!(pre_slot_rows, slot_xmin), &[&slot]).await?;
+            query::read(client, "the slot").first(statement!(pre_slot_rows, slot_xmin), params).await?;
         Ok(xid.map(|xid| SlotCreationSnapshot { snapshot: format!("{xid}:{xid}:") }))
     }
 
-    /// Returns an SQL condition for these rows. An updated row no longer matches it, so it is suitable only for
-    /// warnings.
+    /// Returns an SQL condition for these rows. An updated row no longer matches it.
     pub(crate) fn condition(&self) -> String {
         statement!(pre_slot_rows, rows).replace("{snapshot}", &self.snapshot)
     }

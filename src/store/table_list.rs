@@ -237,10 +237,13 @@ pub(crate) async fn follow(
 /// Records that a table is served without some of its existing rows, which a backfill can still publish.
 pub(crate) async fn leave_rows(client: &Client, settings: &Settings, table: &TableFacts) -> Result<(), QueryError> {
     pre_slot_rows::note(client, &settings.postgres.slot, table.oid, &SlotCreationSnapshot::now(client).await?).await?;
-    query::write(client, WHAT)
-        .execute(statement!(table_list, add_undecided), &[&settings.postgres.outbox_name(), &table.oid])
-        .await?;
-    Ok(())
+    add_undecided(client, settings, table.oid).await
+}
+
+/// Records that the older rows of a table need an operator's decision.
+pub(crate) async fn add_undecided(client: &Client, settings: &Settings, oid: u32) -> Result<(), QueryError> {
+    let params: Params<'_> = &[&settings.postgres.outbox_name(), &oid];
+    query::write(client, WHAT).execute(statement!(table_list, add_undecided), params).await.map(drop)
 }
 
 /// Returns the OIDs and the names of the tables of [`leave_rows`] about which nobody has decided yet.

@@ -21,6 +21,8 @@ pub enum Note {
     Publication,
     /// The whole snapshots of the horizon and the pending horizon. Only statements read and write it.
     Snapshots,
+    /// The rows from before the slot, and whether an operator has given them up.
+    FirstStart,
 }
 
 impl Note {
@@ -35,6 +37,7 @@ impl Note {
             Note::Development => "development",
             Note::Publication => "publication",
             Note::Snapshots => "snapshots",
+            Note::FirstStart => "first_start",
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::store::{checkpoint, development, interval};
 /// The schema and the name of the table that carries the rows.
 pub(crate) const CARRIER: (&str, &str) = ("walpost", "joining_rows");
 /// A row that is older than its table by more than this was loaded from elsewhere. A day covers every time zone.
-const LOADED_AFTER_SECONDS: i64 = 86_400;
+pub(super) const LOADED_AFTER_SECONDS: i64 = 86_400;
 const WRITERS_END_WITHIN: Duration = Duration::from_millis(500);
 const WRITERS_LISTED_EVERY: Duration = Duration::from_millis(200);
 

@@ -2,6 +2,7 @@
 
 mod advice;
 mod first_errors;
+mod first_start;
 mod guide;
 mod installed;
 mod migration;

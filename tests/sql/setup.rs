@@ -16,7 +16,6 @@ async fn setup_is_idempotent_and_prints_the_start_position_of_the_slot() {
     let said = database.setup(create_table()).await;
     let at = database.slot_at().await.unwrap();
     assert!(said.contains(&format!("streams the rows that commit after {at}")), "{said}");
-    assert!(said.contains("Existing rows of"), "{said}");
     let record = database.record().await;
     assert_eq!(
         (record.confirmed_lsn, record.relay_name.as_str(), record.state),

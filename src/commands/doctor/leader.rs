@@ -26,8 +26,7 @@ pub(super) fn check(leader: &LeaderStatus) -> CheckResult {
 /// Repeats the warnings in the leader's status, except for those that other checks find in the table.
 pub(super) fn warnings(leader: &LeaderStatus) -> impl Iterator<Item = CheckResult> {
     let why = "the running relay reports this in its status";
-    let own_checks =
-        [WarningKind::UnmarkedRows, WarningKind::PreSlotRows, WarningKind::PartitionShortage].map(WarningKind::as_str);
+    let own_checks = [WarningKind::UnmarkedRows, WarningKind::PartitionShortage].map(WarningKind::as_str);
     let others = leader.warnings.iter().filter(move |it| !own_checks.contains(&&*it.name));
     others.map(move |it| CheckResult::warn("slot.warning", &it.reason, why, &it.remedy))
 }

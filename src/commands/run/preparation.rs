@@ -9,18 +9,21 @@ use super::RunArgs;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::neighbors::LogicalReplicas;
 use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
-use crate::catalog::{self, InspectedTable, Inspection, TableLookup, slot};
+use crate::catalog::{self, InspectedTable, Inspection, TableLookup, columns, slot};
 use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
 use crate::config::{Outbox, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::shards;
-use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, require_free};
+use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, refuse_if, require_free};
 use crate::postgres::{ErrorKind, QueryError, SqlSession};
 use crate::recovery::first_rows;
+use crate::relay::first_start::{FirstStart, FirstStartGate};
 use crate::relay::start::{SetupHook, StartBlocked, slot_in_use};
 use crate::status::{State, Telemetry};
+use crate::store::first_start::unstarted_slots;
 use crate::store::new_tables::{self, NewTable};
+use crate::store::other_outboxes::{Intent, OtherOutboxes};
 use crate::store::table_list::{Moment, RowRange, Watches};
 use crate::store::{checkpoint, definition, development, shard_layout, steps};
 use crate::stored_state::Schema;
@@ -35,6 +38,7 @@ pub(super) struct Preparation {
     without_tables: Option<Moment>,
     /// Whether a relay is known to have streamed from the slot.
     has_streamed: bool,
+    first_start: FirstStartGate,
 }
 
 impl SetupHook for Preparation {
@@ -63,7 +67,7 @@ impl SetupHook for Preparation {
                 require_development_database(session, &self.settings).await?;
                 self.follow_reset(session, kafka_cluster, telemetry).await
             } else {
-                self.prepare_ordinary(session, telemetry).await
+                self.prepare_ordinary(session, kafka_cluster, telemetry).await
             };
             result.map_err(|error| match error.kind() {
                 // A relay that keeps running tries again, because the row can still be corrected in the table.
@@ -84,6 +88,7 @@ impl Preparation {
             is_brief: args.until_caught_up,
             without_tables: None,
             has_streamed: false,
+            first_start: FirstStartGate::default(),
         }
     }
 
@@ -96,10 +101,21 @@ impl Preparation {
         Setup { client, args, out: &mut WriteToLogAdapter::default() }.upgrade_schema(&self.settings).await
     }
 
-    async fn prepare_ordinary(&mut self, session: &SqlSession, telemetry: &Telemetry) -> Fallible {
+    async fn prepare_ordinary(
+        &mut self,
+        session: &SqlSession,
+        kafka_cluster: Option<&str>,
+        telemetry: &Telemetry,
+    ) -> Fallible {
         // The relay's own inspection reports a failure in more detail.
         let _ = self.note_missing_tables(session).await;
-        if !self.has_first_rows(session).await? {
+        let is_unstarted = !self.has_streamed && self.is_unstarted(session).await;
+        if is_unstarted {
+            refuse_if(intended_slot(session, &self.settings, kafka_cluster).await.unwrap_or_default())?;
+        }
+        let has_first_rows = self.has_first_rows(session).await?;
+        let may_create_slot = self.sets_up && is_unstarted;
+        if !has_first_rows && !may_create_slot {
             return if self.sets_up { self.set_up(session).await } else { Ok(()) };
         }
         // A second setup would take a slot that is still being created for one that already receives rows.
@@ -107,10 +123,18 @@ impl Preparation {
             let reason = "another relay is creating the slot or publishing the first rows";
             return Err(Failure::new(FailureKind::Temporary, reason, ""));
         }
-        let result = self.publish_first_rows(session, telemetry).await;
+        let result = if has_first_rows {
+            self.publish_first_rows(session, kafka_cluster, telemetry).await
+        } else {
+            self.set_up(session).await
+        };
         let unlocked = new_tables::unlock(session, &self.settings).await;
         result?;
         Ok(unlocked?)
+    }
+
+    async fn is_unstarted(&self, session: &SqlSession) -> bool {
+        unstarted_slots(session, &Outbox::declared(&self.settings)).await.is_ok_and(|slots| !slots.is_empty())
     }
 
     /// Returns whether rows from before the slot may have to be published.
@@ -121,13 +145,19 @@ impl Preparation {
         Ok(!self.has_streamed && !new_tables::of_outbox(session, &self.settings).await?.is_empty())
     }
 
-    async fn publish_first_rows(&mut self, session: &SqlSession, telemetry: &Telemetry) -> Fallible {
+    async fn publish_first_rows(
+        &mut self,
+        session: &SqlSession,
+        kafka_cluster: Option<&str>,
+        telemetry: &Telemetry,
+    ) -> Fallible {
         if self.sets_up {
             self.set_up(session).await?;
         }
         let outbox = &definition::apply(session, &self.settings).await?;
         // The notes apply to all shards, so one process publishes for all of them.
-        for shard in &shards::of(session, &outbox.with_all_shards()).await? {
+        let shards = shards::of(session, &outbox.with_all_shards()).await?;
+        for shard in &shards {
             // The relay's own inspection must not find a table or a slot that has appeared since this one.
             let database = inspect(session, shard).await?;
             database.require_table(outbox)?;
@@ -137,19 +167,21 @@ impl Preparation {
             if database.checkpoint.is_none() {
                 self.set_up(session).await?;
             }
-            let tables = catalog::inspect_tables(session, session.server_version(), shard.tables()).await?;
-            let noted = new_tables::of_outbox(session, &self.settings).await?;
-            if let Some(moment) = self.without_tables
-                && are_new(session, shard, &tables, moment).await?
-            {
-                first_rows::publish(session, shard, &tables, RowRange::Since(moment.time), telemetry).await?;
-            } else if !noted.is_empty() {
-                publish_noted(session, shard, &tables, &noted, telemetry).await?;
-            } else if self.without_tables.is_some() {
-                tracing::warn!(
-                    "the outbox may be an older table under a new name, so any rows from before the slot are not \
-                     published; `walpost replay` can publish them"
-                );
+        }
+        let tables = catalog::inspect_tables(session, session.server_version(), outbox.tables()).await?;
+        if let Some(moment) = self.without_tables {
+            note_new_tables(session, outbox, &tables, moment).await?;
+        }
+        // Nothing is published while the rows of another table need a decision.
+        match self.first_start.check(session, outbox, kafka_cluster).await? {
+            FirstStart::Stream | FirstStart::PublishFirstRows => {}
+            FirstStart::Retry(why) => return Err(Failure::diagnosed(FailureKind::Temporary, why)),
+            FirstStart::Refuse(why) => return refuse(why.reason, why.remedy),
+        }
+        let noted = new_tables::of_outbox(session, &self.settings).await?;
+        if !noted.is_empty() {
+            for shard in &shards {
+                publish_noted(session, shard, &noted, telemetry).await?;
             }
         }
         self.without_tables = None;
@@ -192,12 +224,7 @@ impl Preparation {
 
     async fn set_up(&mut self, client: &SqlSession) -> Fallible {
         // A column list would make Postgres refuse some of a developer's migrations.
-        let args = &SetupArgs {
-            at_start: true,
-            publishes_first_rows: self.settings.is_development || self.without_tables.is_some(),
-            all_columns: self.settings.is_development,
-            ..SetupArgs::default()
-        };
+        let args = &SetupArgs { at_start: true, all_columns: self.settings.is_development, ..SetupArgs::default() };
         let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.settings).await;
         // The relay's own startup checks report these problems in more detail.
         let is_reported =
@@ -254,39 +281,52 @@ impl Preparation {
     }
 }
 
-/// Publishes the first rows of those tables that walpost's own SQL has created.
-async fn publish_noted(
+/// Returns a diagnosis if the settings probably mean an outbox that exists under another slot name.
+async fn intended_slot(
     session: &SqlSession,
-    outbox: &Outbox,
-    tables: &[InspectedTable],
-    noted: &[NewTable],
-    telemetry: &Telemetry,
-) -> Fallible {
+    settings: &Settings,
+    kafka_cluster: Option<&str>,
+) -> Result<Option<Diagnosis>, QueryError> {
+    let others = OtherOutboxes::read(session, settings).await?;
+    let unnamed = others.unnamed_slot(session, Intent::Create).await?;
+    Ok(unnamed.or(others.renamed_slot(session, kafka_cluster).await?))
+}
+
+/// Publishes the first rows of the `noted` tables for one slot.
+async fn publish_noted(session: &SqlSession, outbox: &Outbox, noted: &[NewTable], telemetry: &Telemetry) -> Fallible {
+    let tables = &catalog::inspect_tables(session, session.server_version(), outbox.tables()).await?;
     let are_all_noted = tables.iter().all(|table| noted.iter().any(|new| new.oid == table.facts.oid));
+    let database = inspect(session, outbox).await?;
+    let is_unused = database.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_unused());
     // Replacing the slot would lose the rows that it has missed of the other tables.
-    if !are_all_noted && !inspect(session, outbox).await?.has_intact_slot() {
-        tracing::warn!(
-            "the slot needs a recovery, which may omit the rows that new tables received before the slot; `walpost \
-             replay` can publish them"
+    if is_unused && !are_all_noted && !database.has_intact_slot() {
+        return refuse(
+            "the rows that preceded the slot are unpublished, and the slot or the publication has changed since the setup",
+            "to publish the unmarked rows of all tables, run `walpost backfill --where-unpublished`; to start without \
+             them, run `walpost setup --accept-gap`",
         );
-        return Ok(());
     }
     first_rows::publish(session, outbox, tables, RowRange::None, telemetry).await
 }
 
-async fn are_new(
-    session: &SqlSession,
-    settings: &Settings,
-    tables: &[InspectedTable],
-    moment: Moment,
-) -> Fallible<bool> {
-    let watches = Watches::read(session, settings).await?;
-    for table in tables {
-        if !watches.is_new(session, &table.facts, moment).await? {
-            return Ok(false);
+/// Notes the tables that have appeared since `moment`, unless older rows were loaded into them.
+async fn note_new_tables(session: &SqlSession, outbox: &Outbox, tables: &[InspectedTable], moment: Moment) -> Fallible {
+    if unstarted_slots(session, outbox).await?.is_empty() {
+        return Ok(());
+    }
+    let watches = Watches::read(session, outbox).await?;
+    let noted = new_tables::of_outbox(session, outbox).await?;
+    for InspectedTable { table, facts, .. } in tables {
+        if noted.iter().any(|new| new.oid == facts.oid) || !watches.is_new(session, facts, moment).await? {
+            continue;
+        }
+        let conditions = RowRange::Since(moment.time).conditions(table, facts, &columns::mapping(table, facts)?);
+        let (has_recent_rows, has_loaded_rows) = conditions.has_rows(session, facts).await?;
+        if has_recent_rows && !has_loaded_rows {
+            new_tables::note(session, outbox, facts).await?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Creates the schema `walpost`, unless the setup would first have to warn about its effect on a logical replica.

@@ -9,12 +9,10 @@ use std::io::Write;
 use serde_json::{Map, json};
 
 use super::RunArgs;
-use crate::catalog::slot;
 use crate::config::{Settings, TopicsCreate};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::mock_broker::MockBroker;
 use crate::kafka::reading::consumer::{self, ConsumedRecord};
-use crate::operations::connect;
 use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
@@ -36,13 +34,6 @@ pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn W
     settings.http.listen = None;
     let token = settings.headers.token.clone();
     let brokers = broker.brokers();
-    if args.setup && !args.dev && has_no_slot(&settings).await == Some(true) {
-        tracing::warn!(
-            "this run creates the slot, so it leaves out the rows that are already in the table, unless \
-             walpost's migration has created it. To include them, use --dev in a fresh database, or run `walpost \
-             setup` before they are written"
-        );
-    }
     // The slot may have advanced even if the run fails, so the records are printed in any case.
     let outcome = super::run(settings, args, Events::default()).await;
     let read = tokio::task::spawn_blocking(move || consumer::everything(&brokers)).await;
@@ -55,12 +46,6 @@ pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn W
         writeln!(out, "{}", json(record))?;
     }
     outcome
-}
-
-/// Returns `None` after an error, which the relay then reports.
-async fn has_no_slot(settings: &Settings) -> Option<bool> {
-    let (_, session) = connect::postgres(settings, "walpost setup").await.ok()?;
-    Some(slot::facts(&session, &settings.postgres.slot).await.ok()?.is_none())
 }
 
 /// Formats a record in the same way as `tail --json`.

@@ -2,7 +2,7 @@
 //! not mark or delete them, and `walpost backfill` must be able to find them.
 
 use super::Setup;
-use crate::catalog::{TableFacts, columns};
+use crate::catalog::columns;
 use crate::config::{Settings, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
@@ -10,7 +10,7 @@ use crate::operations::slot_admin::refuse_if;
 use crate::relay::continuity;
 use crate::store::definition::{self, DefinitionWriter};
 use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::store::{checkpoint, interval, new_tables};
+use crate::store::{checkpoint, interval};
 use crate::table::days;
 use crate::table::polling_relay::unmarked_rows;
 
@@ -68,27 +68,15 @@ impl Setup<'_> {
         warnings.iter().try_for_each(|warning| Ok(writeln!(self.out, "warning: {warning}")?))
     }
 
-    /// Saves and prints which rows of one table the slot will never send.
+    /// Saves which rows of an added table the slot will never send, and prints them if a relay has already streamed.
     pub(super) async fn save_pre_slot_rows(&mut self, table: &Table, before_slot: &SlotCreationSnapshot) -> Fallible {
-        let Some(facts) = self.find_table(table).await? else { return Ok(()) };
-        if let Err(error) = pre_slot_rows::note(self.client, &table.postgres.slot, facts.oid, before_slot).await {
-            writeln!(self.out, "note: `walpost backfill` will work only before the first run: {}", error.text())?;
-        }
-        self.print_pre_slot_rows(table, &facts, before_slot, pre_slot_rows::REMEDY).await
-    }
-
-    /// Prints how many rows of the table the new slots will never send.
-    pub(super) async fn print_pre_slot_rows(
-        &mut self,
-        table: &Table,
-        facts: &TableFacts,
-        before_slot: &SlotCreationSnapshot,
-        remedy: &str,
-    ) -> Fallible {
-        if self.args.publishes_first_rows || new_tables::find(self.client, facts.oid).await?.is_some() {
+        let Some(facts) = &self.find_table(table).await? else { return Ok(()) };
+        let slot = &table.postgres.slot;
+        pre_slot_rows::note(self.client, slot, facts.oid, before_slot).await?;
+        if checkpoint::read(self.client, slot).await?.is_none_or(|checkpoint| checkpoint.is_unused()) {
             return Ok(());
         }
-        let name = facts.sql();
+        let (name, remedy) = (facts.sql(), pre_slot_rows::REMEDY);
         let line = match (before_slot.count(self.client, table, facts).await, pre_slot_rows::mark(table, facts)) {
             (Some(..=0), _) => return Ok(()),
             (Some(rows), Some(mark)) => {

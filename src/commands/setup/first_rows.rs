@@ -65,7 +65,11 @@ impl Setup<'_> {
 
     /// The first rows must precede those of the `old` slots, which allow no backfill once shards have replaced them.
     pub(super) async fn require_first_rows_published(&mut self, outbox: &Outbox, old: &[ShardSlot]) -> Fallible {
-        if old.is_empty() || new_tables::of_outbox(self.client, outbox).await?.is_empty() {
+        if old.is_empty() {
+            return Ok(());
+        }
+        if new_tables::of_outbox(self.client, outbox).await?.is_empty() && self.unsettled_rows(outbox).await?.is_empty()
+        {
             return Ok(());
         }
         for shard in old {

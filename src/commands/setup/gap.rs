@@ -64,6 +64,7 @@ impl Setup<'_> {
                 if self.args.accept_gap
                     && outbox.existing_tables().len() == outbox.tables().len()
                     && table_list::undecided(client, outbox).await?.is_empty()
+                    && self.has_only_streamed_rows(outbox, database).await?
                 {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;
                 }
@@ -99,6 +100,11 @@ impl Setup<'_> {
             recovery::give_up(client, slot).await?;
         }
         Ok(if keeps_slot { GapDecision::KeepSlot } else { GapDecision::RecreateSlot })
+    }
+
+    async fn has_only_streamed_rows(&self, outbox: &Outbox, database: &Inspection) -> Fallible<bool> {
+        let Some(checkpoint) = &database.checkpoint else { return Ok(false) };
+        Ok(!checkpoint.is_unused() || self.unsettled_rows(outbox).await?.is_empty())
     }
 
     /// With `--accept-gap`, gives up the events that an unfinished takeover has left in a connector's slot.

@@ -25,7 +25,7 @@ use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_fr
 use crate::postgres::Client;
 use crate::store::checkpoint::{self, Checkpoint};
 use crate::store::parked::{self, ParkedStore, left_behind};
-use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
+use crate::store::pre_slot_rows;
 use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
 use crate::store::shards::{self, Shard, closed_filter};
 use crate::store::steps::{self, RowFilterSwitch};
@@ -154,7 +154,6 @@ impl Setup<'_> {
             filters.push((shard, row_filter(only, &table, shard)?));
             require_unused_names(client, outbox, shard).await?;
         }
-        let existing_rows = SlotCreationSnapshot::now(client).await?;
         if let [ShardSlot { count: 1, .. }] = old[..]
             && let Some(rows) = pre_slot_rows::of_slot(client, only, &table).await?
         {
@@ -188,9 +187,6 @@ impl Setup<'_> {
             return Err(error);
         }
         writeln!(self.out, "the outbox is divided into {shards}")?;
-        if old.is_empty() {
-            self.print_pre_slot_rows(only, &table, &existing_rows, pre_slot_rows::REMEDY_WITH_SHARDS).await?;
-        }
         self.wait_until_drained(outbox, &old).await
     }
 

@@ -25,7 +25,6 @@ impl Setup<'_> {
         let client = self.client;
         let out = &mut self.out;
         let name = &outbox.postgres.slot;
-        let table = outbox.only_table().map_or_else(|| "the tables".to_owned(), |only| only.own.name);
         if let Some(existing) = &database.slot {
             if !recreate {
                 let is_foreign = database.checkpoint.is_none();
@@ -61,11 +60,7 @@ impl Setup<'_> {
             }
             created => created?,
         };
-        write!(out, "slot {name}: created; it streams the rows that commit after {lsn}")?;
-        if !self.args.publishes_first_rows && new_tables.is_empty() {
-            write!(out, ". Existing rows of {table} are not published")?;
-        }
-        writeln!(out)?;
+        writeln!(out, "slot {name}: created; it streams the rows that commit after {lsn}")?;
         let limit = match server.slot_wal_limit_bytes() {
             None => "without a limit (max_slot_wal_keep_size = -1)".to_owned(),
             Some(bytes) => {

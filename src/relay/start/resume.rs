@@ -48,7 +48,7 @@ impl SessionStarter {
             }
             ResumeVerdict::FirstUse { streams_from } => tracing::info!(from = %streams_from,
                 "the slot {slot:?} is used for the first time: it streams the rows that committed after \
-                 {streams_from}; earlier rows in the table are not published"
+                 {streams_from}"
             ),
             _ => tracing::info!(from = %confirmed, "the relay streams the rows that commit after {confirmed}"),
         }

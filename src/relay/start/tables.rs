@@ -13,7 +13,7 @@ use crate::status::WarningKind;
 use crate::store::definition;
 use crate::store::interval;
 use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::store::table_list::{self, Watches};
+use crate::store::table_list::Watches;
 use crate::table::polling_relay::unmarked_rows;
 
 impl SessionStarter {
@@ -78,25 +78,20 @@ impl SessionStarter {
             interval::end(client, outbox_name, Some(facts.oid)).await?;
             // If the role may not read the table, its rows get no evidence from the horizon.
             let _ = interval::begin(client, table, facts, &mapping).await;
-            if let Some(rows) = SlotCreationSnapshot::of_existing_slot(client, slot).await? {
+            if let Some(rows) = SlotCreationSnapshot::of_existing_slot(client, &table.postgres).await? {
                 pre_slot_rows::note(client, slot, facts.oid, &rows).await?;
             }
         }
         Ok(())
     }
 
-    /// Warns about unpublished rows that do not appear in the stream, such as those that a polling relay has left.
-    pub(super) async fn warn_about_earlier_rows(
+    /// Warns about marks that walpost will not continue.
+    pub(super) async fn warn_about_marks(
         &mut self,
         client: &Client,
         inspection: &Inspection,
         tables: &[InspectedTable],
     ) -> Result<(), QueryError> {
-        for inspected in tables.iter().filter(|_| inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused)) {
-            if let Some(warning) = pre_slot_rows::warning(client, &inspected.table, &inspected.facts).await? {
-                self.telemetry.warn(WarningKind::PreSlotRows, &warning);
-            }
-        }
         // A relay with the default settings does not read the table without a reason.
         let is_switch =
             inspection.checkpoint.as_ref().is_none_or(|it| it.is_unused() || it.was_set_by(HoldingCommand::Backfill));
@@ -105,11 +100,6 @@ impl SessionStarter {
             && let Some(warning) = unmarked_rows(client, &self.outbox).await
         {
             self.telemetry.warn(WarningKind::UnmarkedRows, &warning);
-        }
-        if self.warned.insert(StartWarning::LeftRows)
-            && let Some(warning) = table_list::undecided_warning(client, &self.outbox).await?
-        {
-            tracing::warn!("{warning}");
         }
         Ok(())
     }

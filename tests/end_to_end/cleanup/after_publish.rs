@@ -7,7 +7,7 @@ use kit::*;
 fn unpublished(fixture: &OutboxFixture, kafka: &Kafka, insert: &dyn Fn(&Sql, &str, &str)) -> (Sql, u64) {
     let sql = fixture.sql();
     insert(&sql, "early", "1");
-    fixture.walpost("setup").succeeds(seconds(30));
+    fixture.walpost("setup --accept-gap").succeeds(seconds(30));
     kafka.create_topic(&format!("outbox.event.{}", fixture.name), 1, &[("max.message.bytes", "2000")]);
     let open = fixture.sql();
     open.execute("begin");

@@ -51,7 +51,7 @@ fn marking_by_a_composite_key_reads_only_the_marked_rows_slow() {
         )
     };
     let mut outbox = ShortPayloadOutbox::with(&postgres, &(statements + &insert(5_000) + "analyze"));
-    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup --accept-gap");
     outbox.catch_up();
     outbox.sql.execute(&insert(200));
     let before = rows_read(&outbox, "outbox%");

@@ -13,7 +13,7 @@ fn a_plain_table_with_default_settings_is_never_read_and_gets_no_receipts() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.add("earlier");
-    outbox.run("setup");
+    outbox.run("setup --accept-gap");
     outbox.catch_up();
     outbox.add("a b");
     let scans = "select seq_scan + idx_scan from pg_stat_user_tables where relname = 'outbox_messages'";

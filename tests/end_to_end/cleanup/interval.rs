@@ -49,7 +49,7 @@ fn the_interval_keeps_its_column_when_another_id_column_is_named() {
         let mut outbox =
             ShortPayloadOutbox::new(&postgres, "position bigint generated always as identity (start 1000)");
         outbox.add("earlier");
-        outbox.run("setup");
+        outbox.run("setup --accept-gap");
         if !knows_column {
             outbox.sql.execute("update walpost.first_rows set id_column = null");
         }

@@ -58,9 +58,10 @@ fn the_printed_statements_give_a_complete_installation() {
     outbox.sql.execute(slot);
 
     outbox.set("DATABASE_URL", &url);
-    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("table.backlog").outcome, "warn");
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("table.backlog").outcome, "fail");
     let relay = outbox.walpost("run").spawn();
     relay.wait_log("walpost backfill", seconds(30));
+    outbox.run("setup --accept-gap");
     outbox.add("a");
     outbox.wait_in_table(UNMARKED, "earlier");
     relay.stop();

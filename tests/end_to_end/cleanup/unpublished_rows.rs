@@ -161,7 +161,7 @@ fn a_late_backfill_sends_rows_on_which_the_polling_relay_counted_an_attempt() {
             rows.sql.execute("alter table outbox_messages drop id, add primary key (message_id)");
         }
         rows.insert_ten("outbox_messages", "old");
-        rows.fixture.walpost("setup").succeeds(seconds(30));
+        rows.fixture.walpost("setup --accept-gap").succeeds(seconds(30));
         rows.sql.execute("update outbox_messages set attempts = attempts + 1 where aggregate_id < 'old4'");
         rows.insert_ten("outbox_messages", "streamed");
         rows.fixture.catch_up(seconds(60));
@@ -177,7 +177,7 @@ fn a_late_backfill_sends_the_rows_of_an_accepted_gap_before_they_are_deleted() {
     let postgres = Postgres::start_major(MAJOR);
     let rows = OutboxWithOldRows::new(&postgres);
     rows.insert_ten("outbox_messages", "old");
-    rows.fixture.walpost("setup").succeeds(seconds(30));
+    rows.fixture.walpost("setup --accept-gap").succeeds(seconds(30));
     rows.fixture.catch_up(seconds(60));
     let drop_slot = format!("select pg_drop_replication_slot('{}')", rows.fixture.name);
     wait_for(seconds(10), "the slot to be free", || rows.sql.try_execute(&drop_slot).is_ok());
@@ -198,6 +198,10 @@ fn earlier_rows_are_deleted_only_if_their_shard_was_backfilled() {
         rows.fixture.walpost("setup --shards 2").succeeds(seconds(60));
         rows.fixture.walpost(BACKFILL).args(option).succeeds(seconds(60));
         assert_eq!(rows.in_kafka("old") == 10, all_sent);
+        if !all_sent {
+            assert_eq!(rows.fixture.walpost("run --until-caught-up").output(seconds(60)).code, 78);
+            rows.fixture.walpost("setup --accept-gap").succeeds(seconds(60));
+        }
         rows.delete_published(rows.fixture.walpost("run"));
         assert_eq!(rows.in_table("old"), 10 - rows.in_kafka("old"), "{option}");
     }

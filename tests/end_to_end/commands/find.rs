@@ -20,7 +20,7 @@ fn each_event_has_its_fate_also_after_cleanup() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
     outbox.add("before");
-    outbox.set("AFTER_PUBLISH", "delete").set("ROUTE_ROW_FILTER", "aggregate_id <> 'hidden'").run("setup");
+    outbox.set("AFTER_PUBLISH", "delete").set("ROUTE_ROW_FILTER", "aggregate_id <> 'hidden'").run("setup --accept-gap");
     outbox.add("one two");
     let message_id = outbox.sql.value("select message_id from outbox_messages where payload = 'two'");
     outbox.add_too_large();

@@ -41,7 +41,7 @@ fn daily_partitions_are_not_read_whole_slow() {
     insert(&outbox, 5, "due", "9 days");
     insert(&outbox, 50_000, "kept", "167 hours");
     insert(&outbox, 150_000, "kept", "65 minutes");
-    outbox.run("setup");
+    outbox.run("setup --accept-gap");
     insert(&outbox, 3, "recent", "1 second");
     outbox.sql.execute("vacuum analyze outbox_messages");
     outbox.catch_up();
@@ -109,7 +109,7 @@ fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows_slo
     outbox.sql.execute("delete from outbox_messages where aggregate_id = 'pruned'");
     outbox.sql.execute("vacuum outbox_messages");
     insert(&outbox, 118_300, "kept", "3 days");
-    outbox.run("setup");
+    outbox.run("setup --accept-gap");
     insert(&outbox, 3, "recent", "1 second");
     outbox.sql.execute("vacuum analyze outbox_messages");
     outbox.catch_up();

@@ -173,7 +173,9 @@ fn two_slots_publishing_to_one_topic_lose_and_reorder_nothing_slow() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let fixture = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let second = format!("{}_second", fixture.name);
-    fixture.walpost("setup").slot(&second).succeeds(seconds(30));
+    for slot in [&fixture.name, &second] {
+        fixture.walpost("setup --accept-gap").slot(slot).succeeds(seconds(30));
+    }
     let workload = fixture.workload().transactions_per_second(40);
     let load = workload.start();
     let mut relays = [&fixture.name, &second].map(|slot| fixture.walpost("run").slot(slot).spawn());

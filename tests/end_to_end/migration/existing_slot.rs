@@ -114,15 +114,17 @@ fn rows_that_a_polling_relay_has_left_are_named_and_published_also_after_a_first
     let workload = fixture.workload().transactions_per_second(30);
     let load = workload.start();
     wait_for(seconds(40), "rows that no relay has published", || load.committed() > 200);
+    let make_old = "update outbox_messages set created_at = created_at - interval '2 days' where id = (select min(id) from outbox_messages)";
+    fixture.sql().execute(make_old);
     let command = "walpost backfill --where-unpublished";
     let setup = fixture.walpost("setup").succeeds(seconds(30));
-    assert!(setup.stdout.contains("have no published_at") && setup.stdout.contains(command), "{}", setup.stdout);
+    assert!(setup.stdout.contains("unmarked rows of") && setup.stdout.contains(command), "{}", setup.stdout);
     let expected = load.stop();
     let doctor = || fixture.walpost("doctor").output(seconds(60)).stdout;
-    let first = fixture.walpost("run --until-caught-up").succeeds(seconds(60));
-    assert!(first.stderr.contains(command) && doctor().contains(command), "{}", first.stderr);
-    let second = fixture.walpost("run --until-caught-up").succeeds(seconds(60));
-    assert!(!second.stderr.contains(command), "it is said at the first start: {}", second.stderr);
+    let first = fixture.walpost("run --until-caught-up").output(seconds(60));
+    assert!(first.code == 78 && first.stderr.contains(command) && doctor().contains(command), "{first:?}");
+    fixture.walpost("setup --accept-gap").succeeds(seconds(30));
+    fixture.catch_up(seconds(60));
 
     fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
     assert_eq!(fixture.walpost("backfill --where-unpublished --yes").output(seconds(60)).code, 78);

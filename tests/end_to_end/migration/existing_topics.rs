@@ -50,6 +50,7 @@ fn setup_warns_and_backfill_refuses_until_the_partitioner_fits() {
     assert!(outbox.run("backfill --where-unpublished --dry-run").stderr.contains("crc32"));
     assert!(outbox.refuses("backfill --where-unpublished --yes", 100).contains(remedy));
     assert_eq!(outbox.sql.value("select state from walpost.checkpoint"), "signed_off");
+    outbox.run("setup --accept-gap");
     // A run that stops before its first record does not count as the first run. Otherwise, the next run would stream
     // rows that the old relay has published.
     outbox.sql.execute("insert into outbox_messages (aggregate_id, payload) values ('key-1', 'published')");

@@ -55,6 +55,7 @@ fn after_streaming_the_remaining_rows_are_not_backfilled_and_only_published_ones
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.set("AFTER_PUBLISH", "delete").set("ON_POISON", "skip").add("earlier");
     assert!(outbox.run("setup").stdout.contains("walpost backfill"));
+    outbox.run("setup --accept-gap");
     outbox.add_too_large();
     outbox.catch_up();
     assert!(outbox.refuses(BACKFILL, 2).contains("walpost replay"));
@@ -70,7 +71,7 @@ fn a_polling_relay_that_still_deletes_rows_stops_the_backfill_and_is_reported_la
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox.sql.execute("insert into outbox_messages (payload) select generate_series(1, 10000)");
-    outbox.set("AFTER_PUBLISH", "delete").run("setup");
+    outbox.set("AFTER_PUBLISH", "delete").run("setup --accept-gap");
     let backfill = outbox.walpost(BACKFILL).spawn();
     wait_for(seconds(60), "the refusal", || {
         outbox.sql.execute("delete from outbox_messages where id = (select min(id) from outbox_messages)");

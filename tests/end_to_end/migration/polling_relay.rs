@@ -352,17 +352,19 @@ fn setup_warns_about_older_rows_with_shards_and_if_it_cannot_count_them() {
     let workload = fixture.workload().rows(20);
     let expected = workload.run();
     let said = fixture.walpost("setup --shards 2").succeeds(seconds(60)).stdout;
-    assert_eq!(said.matches("older than the slot and have no published_at: 20").count(), 1, "{said}");
-    assert!(said.contains("only before the first `walpost run`"), "{said}");
+    assert_eq!(said.matches("does not send 20 unmarked rows").count(), 1, "{said}");
+    assert!(said.contains("The first `walpost run` publishes them"), "{said}");
     fixture.walpost("backfill --where-unpublished --yes").succeeds(seconds(60));
     assert_eq!(kafka.count(&workload.topics().each_ref().map(String::as_str)), expected.len() as u64);
     fixture.walpost("teardown --yes").succeeds(seconds(30));
 
-    // Dividing an existing slot makes its backfill impossible.
+    // Dividing an existing slot makes its backfill impossible, so its rows need a decision first.
     fixture.sql().execute("update outbox_messages set published_at = null");
     fixture.walpost("setup").succeeds(seconds(30));
-    let said = fixture.walpost("setup --shards 2").succeeds(seconds(60)).stdout;
-    assert!(said.contains("have no published_at: 20") && said.contains("with `walpost replay`"), "{said}");
+    let refused = fixture.walpost("setup --shards 2").output(seconds(60));
+    assert!(refused.code == 78 && refused.stderr.contains("the rows that precede it"), "{refused:?}");
+    fixture.walpost("setup --accept-gap").succeeds(seconds(30));
+    fixture.walpost("setup --shards 2").succeeds(seconds(60));
     fixture.catch_up(seconds(60));
     assert_eq!(fixture.walpost("replay --all --yes --json").succeeds(seconds(60)).json()["published"], 20);
     fixture.walpost("teardown --yes").succeeds(seconds(30));
@@ -377,7 +379,7 @@ fn setup_warns_about_older_rows_with_shards_and_if_it_cannot_count_them() {
     as_relay("teardown --yes");
     fixture.sql().execute("revoke select on outbox_messages from relay");
     let said = as_relay("setup");
-    assert!(said.contains("could not be counted") && said.contains("walpost backfill"), "{said}");
+    assert!(said.contains("may have unpublished rows") && said.contains("walpost backfill"), "{said}");
 }
 
 #[test]

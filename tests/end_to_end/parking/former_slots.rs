@@ -128,6 +128,7 @@ fn parked_messages_survive_a_teardown_and_any_later_setup_slow() {
         assert_eq!(listed(&outbox), parked);
         assert_eq!(outbox.run("status --json --http off").json()["parked"]["messages"], parked);
         outbox.run(setup);
+        outbox.run("setup --accept-gap");
         add(&outbox, label, 0);
         outbox.catch_up();
         assert_eq!((outbox.published().as_str(), listed(&outbox)), ("a0 b0 c0 d0", parked + KEYS.len()));
@@ -138,7 +139,7 @@ fn parked_messages_survive_a_teardown_and_any_later_setup_slow() {
     outbox.set("SLOT", "renamed");
     assert!(outbox.run("setup").stdout.contains(&format!("--adopt-parked {former}")));
     assert!(outbox.walpost("doctor").output(seconds(60)).stdout.contains("slot.former"));
-    outbox.run(&format!("setup --adopt-parked {former}"));
+    outbox.run(&format!("setup --accept-gap --adopt-parked {former}"));
     add(&outbox, "5", 0);
     outbox.catch_up();
     retry_and_expect(&outbox, &["0", "1", "2", "3", "4", "5"]);

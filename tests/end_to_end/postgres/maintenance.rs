@@ -77,7 +77,7 @@ fn survives(changes: &[Change]) {
     ));
     outbox.add("history");
     outbox.set("AFTER_PUBLISH", "delete").set("DATABASE_URL", &postgres.url_as("owner", &name));
-    outbox.run(&format!("setup --grants {role}"));
+    outbox.run(&format!("setup --accept-gap --grants {role}"));
     outbox.set("DATABASE_URL", &url).sql.execute("alter role owner noreplication");
     let mut relays = [(); 2].map(|()| outbox.walpost("run").spawn());
     wait_for(seconds(60), "a leader", || relays.iter().any(Walpost::is_leader));
@@ -147,7 +147,7 @@ fn pruning_continues_when_another_column_has_become_the_id() {
     ] {
         let outbox = ShortPayloadOutbox::new(&postgres, "");
         outbox.add("history");
-        outbox.run("setup");
+        outbox.run("setup --accept-gap");
         let relay = outbox.walpost("run").spawn();
         relay.wait_streaming();
         outbox.sql.execute(&format!(

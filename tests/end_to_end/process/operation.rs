@@ -147,8 +147,8 @@ fn a_first_start_under_load_publishes_every_row_after_the_slot() {
             }
             number
         });
-        let said = outbox.fixture.walpost("setup").succeeds(seconds(30)).stdout;
-        assert!(said.contains("Existing rows of"), "{said}");
+        let said = outbox.fixture.walpost("setup --accept-gap").succeeds(seconds(30)).stdout;
+        assert!(said.contains("unmarked rows of"), "{said}");
         let relay = outbox.fixture.walpost("run").spawn();
         relay.wait_published(300, seconds(40));
         stop.store(true, std::sync::atomic::Ordering::Relaxed);

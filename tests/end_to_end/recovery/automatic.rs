@@ -279,7 +279,7 @@ fn updated_history_waits_for_an_operator_whose_remedy_omits_it() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "region text");
     outbox.add("history");
-    outbox.set("AUTO_RECOVER", "always").run("setup");
+    outbox.set("AUTO_RECOVER", "always").run("setup --accept-gap");
     outbox.catch_up();
     outbox.sql.execute("insert into outbox_messages (id, payload, created_at) values (-1, 'low_id', now() + '1 min')");
     outbox.add("new");

@@ -8,7 +8,7 @@ const HISTORY: &str = "insert into outbox_messages (payload) select repeat('h', 
 fn large_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
     let mut outbox = ShortPayloadOutbox::new(postgres, "");
     outbox.sql.execute(&format!("{HISTORY}; analyze outbox_messages"));
-    outbox.set("AUTO_RECOVER", "always").run("setup");
+    outbox.set("AUTO_RECOVER", "always").run("setup --accept-gap");
     outbox.add("1");
     outbox.catch_up();
     outbox
@@ -199,7 +199,7 @@ fn the_values_of_a_dump_do_not_make_the_index_useless() {
     };
     insert(12_000, "50000000 + n");
     outbox.sql.execute("vacuum analyze outbox_messages");
-    outbox.run("setup");
+    outbox.run("setup --accept-gap");
     outbox.catch_up();
     outbox.lose_slots();
     insert(1, "txid_current()");

@@ -30,7 +30,7 @@ pub fn tenants_without_a_slot(postgres: &Postgres) -> (ShortPayloadOutbox, Strin
     outbox.sql.execute("insert into tenant_a.outbox (payload) values ('history')");
     let (role, url) = outbox.role(postgres);
     outbox.set("TABLE", "tenant_*.outbox").set("AUTO_RECOVER", "always").set("PRUNE_OLDER_THAN", "90d");
-    outbox.run(&format!("setup --grants {role}"));
+    outbox.run(&format!("setup --accept-gap --grants {role}"));
     let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
     add(&outbox, "a1");
     outbox.wait_horizon();

@@ -28,7 +28,7 @@ fn the_rows_between_a_repeated_migration_and_the_first_start_are_published_once_
         outbox.set("DATABASE_URL", &url).run("run --setup --until-caught-up");
         outbox.run("teardown --yes");
         outbox.sql.execute(&migration);
-        outbox.run("setup");
+        outbox.run("setup --accept-gap");
         add(&outbox, 2);
         outbox.catch_up();
         assert_eq!(outbox.published(), "1 2");
@@ -55,31 +55,14 @@ fn a_row_of_the_slot_is_not_published_from_the_table_unless_an_earlier_row_was_u
 }
 
 #[test]
-fn the_rows_of_a_table_that_the_migration_did_not_create_are_not_published() {
+fn the_age_of_a_row_matters_only_if_the_migration_did_not_create_its_table() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = ShortPayloadOutbox::with(&postgres, include_str!("../../../sql/001_outbox_table.sql"));
-    add(&outbox, 1);
-    outbox.sql.execute(&outbox.run(PRINT).stdout);
-    outbox.run("run --setup --until-caught-up");
-    assert_eq!(outbox.published(), "");
-}
-
-#[test]
-fn a_migration_has_short_lines_and_runs_without_the_role_of_the_relay() {
-    let postgres = Postgres::start_major(MAJOR);
-    for table in ["", "--partition-by ring", "--partition-by day"] {
-        let mut outbox = ShortPayloadOutbox::with(&postgres, "");
-        let role = format!("{}_relay", outbox.name);
-        let print = format!("{PRINT},scheduled --grants {role} {table}");
-        let migration = outbox.set("PRUNE_OLDER_THAN", "7d").run(&print).stdout;
-        assert_eq!(migration.lines().find(|line| line.len() > 180), None);
-        assert_eq!(migration.matches("ON TABLE walpost.checkpoint TO").count(), 1);
-        assert_eq!(migration.contains("SECURITY DEFINER"), table.ends_with("day"));
-        outbox.sql.execute(&migration);
+    for (table, code, expected) in [("", 0, "1"), (include_str!("../../../sql/001_outbox_table.sql"), 78, "")] {
+        let outbox = ShortPayloadOutbox::with(&postgres, table);
+        outbox.sql.execute(&outbox.run(PRINT).stdout);
         add(&outbox, 1);
-
-        outbox.role(&postgres);
-        outbox.sql.execute(&migration);
-        assert!(outbox.sql.is_true(&format!("select has_table_privilege('{role}', 'outbox_messages', 'delete')")));
+        outbox.sql.execute("update outbox_messages set created_at = now() - interval '6 days'");
+        let first = outbox.walpost("run --setup --until-caught-up").output(seconds(60));
+        assert_eq!((first.code, &*outbox.published()), (code, expected), "{first:?}");
     }
 }

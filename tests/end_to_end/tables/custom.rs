@@ -85,7 +85,7 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
     let settings = format!("columns.published_at = \"status = 'SENT'\"\ncolumns.payload = \"{payload}\"");
     let table = CustomOutbox::new(postgres, &definition, &settings);
     table.insert("values ('early')");
-    table.run("setup");
+    table.run("setup --accept-gap");
     // From here on, its xmin no longer shows that the row predates the slot.
     table.sql.execute("update \"Outbox\" set status = 'RETRY'");
     table.insert("select 'bulk' from generate_series(1, 6000)");
@@ -128,7 +128,7 @@ fn a_condition_as_the_mark_serves_backfill_and_hand_back() {
         let table = CustomOutbox::new(&postgres, definition, "columns.published_at = \"status = 'SENT'\"");
         table.insert("values ('sent', '1', 'SENT'), ('pending', '2', 'NEW')");
         let setup = table.run("setup");
-        assert!(setup.contains("status: 1.") && setup.contains("backfill --where-unpublished"), "{setup}");
+        assert!(setup.contains("1 unmarked row of") && setup.contains("backfill --where-unpublished"), "{setup}");
         if backfill {
             table.run("backfill --where-unpublished --yes");
         }
@@ -144,7 +144,7 @@ fn a_new_primary_key_gives_an_earlier_row_no_evidence() {
     let postgres = Postgres::start_major(MAJOR);
     let table = CustomOutbox::new(&postgres, "(key text, body text, created_at date, id text primary key)", "");
     table.insert("values ('early', '1', '2020-01-01', 'a')");
-    table.run("setup");
+    table.run("setup --accept-gap");
     table.insert("values ('sent', '2', '2020-01-01', 'b')");
     table.run("run --until-caught-up");
     table.sql.execute("alter table \"Outbox\" drop constraint \"Outbox_pkey\", add primary key (key, id)");

@@ -97,6 +97,7 @@ fn the_mapping_survives_a_teardown_only_if_it_is_kept_slow() {
             let printed = outbox.run(teardown).stdout;
             assert_eq!(printed.contains("column mapping"), event_type.is_some(), "{printed}");
             outbox.run(&format!("setup{shards}"));
+            outbox.run("setup --accept-gap");
             outbox.add("a");
             outbox.catch_up();
             assert_eq!(outbox.records().last().expect("a record").header("eventType").as_deref(), event_type);

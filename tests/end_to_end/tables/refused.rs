@@ -45,7 +45,7 @@ fn large_objects_and_filtered_updates_are_refused_before_the_first_row_slow() {
         insert(&fixture, "payload", "lo_from_bytea(0, 'one')");
         let said = refuses(&fixture, "the identifier of a large object");
         sql.execute(statement(&said, "ALTER TABLE", ", and change"));
-        fixture.walpost("setup").succeeds(seconds(30));
+        fixture.walpost("setup --accept-gap").succeeds(seconds(30));
         assert_eq!(sql.value("select payload from outbox_messages"), "one");
         insert(&fixture, "payload", "'two'");
         fixture.catch_up(seconds(60));

@@ -20,12 +20,13 @@ fn a_relay_that_started_before_the_migration_publishes_the_first_rows_even_after
     relay.kill9();
     migrate(&outbox, "first");
     outbox.sql.execute("insert into outbox_messages (payload, created_at) values ('loaded', '2020-01-01')");
-    assert!(outbox.run("run --setup --until-caught-up").stderr.contains("walpost backfill"));
+    assert!(outbox.refuses("run --setup --until-caught-up", 78).contains("walpost backfill"));
+    outbox.sql.execute("delete from outbox_messages where payload = 'loaded'");
+    // Only the stored moment shows that these rows are new.
+    outbox.sql.execute("insert into outbox_messages (payload, published_at) values ('marked', now())");
     outbox.add("second");
     outbox.catch_up();
-    assert_eq!(outbox.published(), "first second");
-    outbox.run("backfill --where-unpublished --yes");
-    assert_eq!(outbox.published(), "first second loaded");
+    assert_eq!(outbox.published(), "first marked second");
 }
 
 #[test]
@@ -175,7 +176,7 @@ fn a_bad_first_row_fails_a_pipeline_until_it_is_corrected() {
 }
 
 #[test]
-fn a_waiting_relay_warns_if_an_older_table_takes_the_name() {
+fn a_waiting_relay_asks_if_an_older_table_takes_the_name() {
     let postgres = Postgres::start_major(MAJOR);
     let table = format!(
         "create table earlier (id serial primary key, {EVENT_COLUMNS}); insert into earlier (payload) values ('old')"
@@ -184,7 +185,8 @@ fn a_waiting_relay_warns_if_an_older_table_takes_the_name() {
     let relay = outbox.walpost("run --setup").spawn();
     relay.wait_log("there is no table", seconds(60));
     outbox.sql.execute("alter table earlier rename to outbox_messages");
-    relay.wait_log("any rows from before the slot are not published", seconds(60));
+    relay.wait_log("walpost setup --accept-gap", seconds(60));
+    outbox.run("setup --accept-gap");
     outbox.add("new");
     outbox.wait_published("new");
 }

@@ -49,7 +49,7 @@ impl Trial {
         if !is_complete {
             self.ledger.give_up(tables);
             self.run(Shell::OfRelay, "teardown --yes", &[0]);
-            self.run(Shell::OfRelay, "setup", &[0]);
+            self.run(Shell::OfRelay, "setup --accept-gap", &[0]);
         } else if kind == Connectors::Crashed {
             // Nobody else will publish the rows in the connector's slot.
             let step = format!("switch{}-", self.steps_taken);

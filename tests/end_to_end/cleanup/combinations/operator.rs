@@ -152,7 +152,7 @@ impl Trial {
     pub fn tear_down_and_set_up(&mut self, moment: Moment) {
         self.tear_down(moment);
         self.insert("unowned", Duty::Keep);
-        self.run(Shell::OfRelay, "setup", &[0]);
+        self.run(Shell::OfRelay, "setup --accept-gap", &[0]);
         let tables = self.outbox().tables;
         self.ledger.lose_evidence(tables);
         if self.outbox().relay.is_some() {

@@ -87,6 +87,9 @@ impl Trial {
         let setup =
             if features.shards == 1 { "setup".to_owned() } else { format!("setup --shards {}", features.shards) };
         trial.for_each_outbox(|trial| _ = trial.run(Shell::OfRelay, &setup, &[0]));
+        if features.has_earlier_rows {
+            trial.for_each_outbox(|trial| _ = trial.run(Shell::OfRelay, "setup --accept-gap", &[0]));
+        }
         trial
     }
 
