@@ -141,12 +141,18 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         tracing::warn!("{warning}");
     }
     let mut settings = loaded.settings;
-    Arc::make_mut(&mut settings.record_settings).stored_use = match cli.command {
+    let record_settings = Arc::make_mut(&mut settings.record_settings);
+    record_settings.is_configured |= has_file(cli);
+    record_settings.stored_use = match cli.command {
         Command::Run(_) | Command::Bench(_) | Command::Demo => StoredSettingsUse::Replace,
         Command::Setup(_) | Command::Doctor(_) | Command::Tail(_) => StoredSettingsUse::Prepare,
         _ => StoredSettingsUse::Follow,
     };
     Ok(settings)
+}
+
+fn has_file(cli: &ParsedArguments) -> bool {
+    cli.settings.config.is_some() || std::env::var_os("WALPOST_CONFIG").is_some_and(|it| !it.is_empty())
 }
 
 /// Returns a warning if the working directory has a file that the user probably meant to pass. The other commands take
@@ -155,7 +161,6 @@ fn unread_file(cli: &ParsedArguments) -> Option<String> {
     const FILE: &str = "walpost.toml";
     use Command::{Backfill, Doctor, Run, Setup, Tail};
     let needs_settings = matches!(cli.command, Run(_) | Setup(_) | Doctor(_) | Tail(_) | Backfill(_));
-    let has_file = cli.settings.config.is_some() || std::env::var_os("WALPOST_CONFIG").is_some_and(|it| !it.is_empty());
-    (needs_settings && !has_file && Path::new(FILE).is_file())
+    (needs_settings && !has_file(cli) && Path::new(FILE).is_file())
         .then(|| format!("./{FILE} exists, but is not read; to use it, pass -c {FILE} or set WALPOST_CONFIG"))
 }

@@ -60,7 +60,7 @@ pub use login::{TokenMethod, TokenSettings};
 pub use outbox::{Outbox, Table};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use record_settings::{
-    RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse,
+    RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse, VanishedSetting,
 };
 pub use secret::{Secret, SecretFileError, SecretSource};
 pub use table_list::{ListedTable, TABLES_MAX, TableEntry, TableList, TableOrigin, TableState};

@@ -3,6 +3,7 @@
 
 pub(crate) mod background;
 pub(crate) mod connect;
+pub(crate) mod copies;
 pub mod outbox;
 pub(crate) mod shards;
 pub mod slot_admin;

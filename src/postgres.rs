@@ -22,6 +22,7 @@ pub(crate) mod connect_error;
 pub(crate) mod dial;
 mod dsn;
 pub(crate) mod error;
+mod host_list;
 mod keys;
 mod passfile;
 mod primary;
@@ -37,6 +38,7 @@ mod transaction;
 pub use address::ConnectionStringError;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StatementError, StreamError, kind_of};
+pub use host_list::HostList;
 pub use query::QueryError;
 pub(crate) use remedy::{grants_command, grants_command_for, own_role_sql};
 pub use tokio_postgres::Client;
@@ -154,12 +156,9 @@ impl Connector {
         Connector::to(self.postgres.clone(), Some(session.server.clone())).ok()
     }
 
-    /// Returns a digest of the current hosts, ports and database. The order of the hosts does not affect it.
-    pub fn address_digest(&self) -> Result<String, ConnectionStringError> {
-        let mut address = self.address()?;
-        address.servers.sort_by_key(Server::to_string);
-        let pinned: String = address.servers.iter().filter_map(|it| Some(format!(" {}", it.hostaddr?))).collect();
-        Ok(hex::encode(&openssl::sha::sha256((address.place() + &pinned).as_bytes())[..16]))
+    /// Returns the hosts that the connection string now lists.
+    pub fn hosts(&self) -> Result<HostList, ConnectionStringError> {
+        Ok(HostList::of(&self.address()?))
     }
 
     /// Returns the path of the client certificate. The file need not exist.

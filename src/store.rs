@@ -11,6 +11,7 @@ pub(crate) mod epoch;
 pub(crate) mod failovers;
 pub(crate) mod first_start;
 pub mod gaps;
+pub(crate) mod hosts;
 pub(crate) mod interval;
 pub(crate) mod leader;
 pub(crate) mod new_tables;

@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use super::setup_plan::alter_locked;
 use super::{PublicationFacts, TableFacts, columns};
-use crate::config::Table;
+use crate::config::{StoredSettingsUse, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::names::quote_ident;
@@ -14,8 +14,11 @@ use crate::postgres::{Client, ErrorKind, QueryError, query};
 /// Objects with lower OIDs are built in.
 const FIRST_USER_OID: u32 = 16_384;
 
-/// Returns a diagnosis unless the filters agree or the settings specify none. `setup` never replaces a filter, because
-/// the horizon would then cover the rows that the old filter omitted.
+/// The beginning of a closing shard's filter.
+const CLOSED: &str = "(false AND ";
+
+/// Returns a diagnosis unless the filters agree. Only a relay needs the setting, whereas a command without it follows the
+/// publication. `setup` never replaces a filter, because the horizon would then cover the rows that the old one omitted.
 pub(crate) async fn mismatch(
     client: &Client,
     table: &Table,
@@ -28,10 +31,12 @@ pub(crate) async fn mismatch(
     let wanted = &table.own.row_filter;
     let name = quote_ident(&publication.name);
     let sql = facts.sql();
+    let is_relay = table.record_settings.stored_use == StoredSettingsUse::Replace;
     let filter = match publication.row_filter() {
+        _ if wanted.is_empty() && is_relay => return Ok(unrequested(facts, publication)),
         _ if wanted.is_empty() => return Ok(None),
         // A closing shard passes no new rows.
-        Some(filter) if filter.starts_with("(false AND ") => return Ok(None),
+        Some(filter) if filter.starts_with(CLOSED) => return Ok(None),
         Some(filter) => filter,
         None => {
             let reason = format!("the publication {name} has no row filter for {sql}, but route.row_filter is set");
@@ -43,19 +48,45 @@ pub(crate) async fn mismatch(
     if are_equal(client, facts, wanted, actual).await? {
         return Ok(None);
     }
-    let change = match of_shard {
-        Some(_) => {
-            "stop all writers, let the relays catch up with the old filter, run `walpost teardown`, and set the shards \
-             up again"
-        }
-        None => &format!(
-            "stop the relay, run `{}`, then `walpost setup --accept-gap`; the new filter applies to rows that are \
-             inserted afterwards",
-            alter_locked(&name, &sql, &[format!("DROP TABLE {sql}"), format!("ADD TABLE {sql} WHERE ({wanted})")])
-        ),
-    };
+    let change = replacement(facts, publication, of_shard.is_some(), &format!(" WHERE ({wanted})"));
     let reason = format!("the publication {name} filters {sql} by {actual}, but route.row_filter is {wanted}");
     Ok(Some(Diagnosis::new(reason, format!("change the setting back, or {change}"))))
+}
+
+/// For a table without `route.row_filter`, returns a diagnosis if the publication omits rows nevertheless.
+pub(crate) fn unrequested(facts: &TableFacts, publication: &PublicationFacts) -> Option<Diagnosis> {
+    let filter = publication.row_filter()?;
+    if filter.starts_with(CLOSED) {
+        return None;
+    }
+    let RowFilter { own, shard } = RowFilter::parse(Some(filter));
+    let (own, name, sql) = (own?, quote_ident(&publication.name), facts.sql());
+    Some(Diagnosis::new(
+        format!(
+            "the publication {name} omits every row of {sql} for which {own} is not true, but route.row_filter is not set"
+        ),
+        format!(
+            "to keep omitting them, set route.row_filter = {}. To publish all rows, {}",
+            toml::Value::from(&*own),
+            replacement(facts, publication, shard.is_some(), "")
+        ),
+    ))
+}
+
+/// Returns the steps that give the table's entry in the publication another WHERE clause, which may be empty.
+fn replacement(facts: &TableFacts, publication: &PublicationFacts, is_sharded: bool, clause: &str) -> String {
+    if is_sharded {
+        return "stop all writers, let the relays catch up with the old filter, run `walpost teardown`, and set the \
+                shards up again"
+            .to_owned();
+    }
+    let sql = facts.sql();
+    let changes = [format!("DROP TABLE {sql}"), format!("ADD TABLE {sql}{clause}")];
+    format!(
+        "stop the relay, run `{}`, then `walpost setup --accept-gap`; the change applies to rows that are inserted \
+         afterwards",
+        alter_locked(&quote_ident(&publication.name), &sql, &changes)
+    )
 }
 
 /// A publication's row filter as Postgres prints it, split into its two parts.

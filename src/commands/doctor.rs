@@ -171,13 +171,19 @@ pub struct DoctorArgs {
 
 impl DoctorArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
+        let vanished = stored_settings::vanished(settings).await;
         let settings = &stored_settings::complete(settings).await;
         let width = crossterm::terminal::size().map_or(0, |(columns, _)| usize::from(columns));
         let terminal_width = (std::io::stdout().is_terminal() && !self.all).then_some(width.clamp(80, 120));
         let args = DoctorArgs { terminal_width, ..self.clone() };
         // This comes first, so that its connections do not compete with those of the other checks.
         let samples = rows::read(settings).await;
-        let passed = run(settings, &args, rows_and_kafka(settings, samples), console).await?;
+        let further = async {
+            let mut results = rows_and_kafka(settings, samples).await;
+            results.checks.splice(..0, vanished);
+            results
+        };
+        let passed = run(settings, &args, further, console).await?;
         if passed { Ok(()) } else { Err(Failure::reported(FailureKind::CheckFailed)) }
     }
 }

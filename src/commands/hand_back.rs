@@ -18,6 +18,7 @@ use crate::config::{OnPoison, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
+use crate::operations::copies;
 use crate::operations::shards;
 use crate::operations::slot_admin::{
     CREATION_TIMEOUT, SlotInUseError, inspect, refuse, require_free, wait_for_creation,
@@ -62,6 +63,7 @@ impl HandBackArgs {
             let remedy = "omit these settings, or run the relay with them first";
             return refuse("the settings for the columns or records differ from the relay's", remedy);
         }
+        copies::require_original(&session, outbox).await?;
         let relayed = only_shard(&session, outbox).await?;
         let slot = &relayed.postgres.slot;
         let publication = &relayed.postgres.publication;
@@ -108,8 +110,8 @@ impl HandBackArgs {
             let reason = "a polling relay cannot see logical messages (messages.prefix)";
             return refuse(
                 reason,
-                "make the application write these events to the table, and then run this command without \
-                 messages.prefix",
+                "make the application write these events to the table, and then run this command with \
+                 messages.prefix = \"\"",
             );
         }
         let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;

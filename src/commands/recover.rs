@@ -8,7 +8,7 @@ use super::relay_settings::{self, NO_EVIDENCE};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::KafkaSink;
-use crate::operations::{connect, shards};
+use crate::operations::{connect, copies, shards};
 use crate::recovery::{
     self, FilteredRowsPolicy, OperatorChoices, Recovery, RecoveryKind, RecoveryPlan, SlotHandling, Work,
 };
@@ -127,6 +127,7 @@ impl RecoveryCommand {
         Schema::read(&session).await?.require_usable()?;
         let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, self.json, console).await?;
         if !self.dry_run {
+            copies::require_original(&session, outbox).await?;
             added_entries::accept_unless_streaming(&session, session.server_version(), outbox, Acceptor::Command)
                 .await?;
         }

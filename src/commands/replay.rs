@@ -15,7 +15,7 @@ use crate::commands::selection::{OPTIONS, SelectionArgs};
 use crate::config::{AfterPublish, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::check_topic_name;
-use crate::operations::{connect, outbox};
+use crate::operations::{connect, copies, outbox};
 use crate::printable;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::RowCounts;
@@ -85,6 +85,9 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     Schema::read(&session).await?.require_usable()?;
     let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, args.json, out).await?;
     outbox::require_id_header(outbox)?;
+    if args.to.is_none() && !args.dry_run {
+        copies::require_original(&session, outbox).await?;
+    }
     let criteria = args.selection.criteria(&session).await?;
     // This precedes the selection, so that it notices every relay that may publish a newer row.
     let relays = if args.to.is_none() { Some(Relays::watch(&session, outbox).await?) } else { None };

@@ -82,7 +82,7 @@ pub struct SetupArgs {
     /// Remove the publication's column list, which prevents Postgres from altering or dropping the listed columns
     #[arg(long)]
     pub all_columns: bool,
-    /// Take over the checkpoint of another relay or Kafka cluster
+    /// Take over the checkpoint of another relay or Kafka cluster, or of a database that has moved to other hosts
     #[arg(long)]
     pub adopt: bool,
     /// Take over the parked messages that a slot with another name has left behind when it was torn down
@@ -384,7 +384,7 @@ impl Setup<'_> {
         Ok(writeln!(
             self.out,
             "checkpoint of slot {slot}: adopted by {relay:?} (previously {before:?}, Kafka cluster {cluster}); the \
-             next run binds it to the configured Kafka cluster"
+             next run binds it to its Postgres hosts and its Kafka cluster"
         )?)
     }
 

@@ -23,8 +23,8 @@ use crate::catalog::{self, Inspection, TableFacts, columns, slot};
 use crate::config::{Outbox, Settings};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::connect;
 use crate::operations::slot_admin::{check_topics, inspect, inspect_table, lock, refuse, require_free};
+use crate::operations::{connect, copies};
 use crate::postgres::{Client, ErrorKind, query};
 use crate::relay::shutdown::Shutdown;
 use crate::store::take_over::{self, ReplacedConnector, TakeOver};
@@ -63,6 +63,7 @@ impl TakeOverArgs {
         Schema::read(&session).await?.require_usable_or_missing()?;
         let client = &*session;
         let outbox = &definition::apply(&session, settings).await?;
+        copies::require_original(client, outbox).await?;
         let own = &outbox.postgres.slot;
         let database = inspect(client, outbox).await?;
         let mut tables = Vec::new();

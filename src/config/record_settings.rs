@@ -15,19 +15,29 @@ use super::settings::{self, SETTINGS, Setting};
 use super::{EffectiveSetting, SettingSource, Settings, TableSettings, defaults, tables};
 use crate::names::TablePattern;
 
+mod vanished;
+
+pub use vanished::VanishedSetting;
+
+const MESSAGES_PREFIX: &str = "messages.prefix";
 /// The settings that decide a record or its destination, as keys or prefixes of keys.
 const DECIDING: [&str; 6] = ["preset", "route.topic", "route.partitioner", "columns.", "headers.", "connect."];
 /// These are stored too, but a command that is given another value still produces the relay's records.
-const ACCOMPANYING: [&str; 6] =
-    ["name", "skip_marked_rows", "postgres.publication", "on_null_", "after_publish", "topics."];
+const ACCOMPANYING: [&str; 7] =
+    [MESSAGES_PREFIX, "name", "skip_marked_rows", "postgres.publication", "on_null_", "after_publish", "topics."];
+
+/// The prefixes of the settings that a shell may have without having the relay's configuration.
+const ADDRESSES: [&str; 4] = ["postgres.", "kafka.", "http.", "log."];
 
 fn is_among(keys: &[&str], key: &str) -> bool {
     keys.iter().any(|own| key == *own || own.ends_with(['.', '_']) && key.starts_with(own))
 }
 
-/// An empty list or map has no effect, except that it turns off the detection of a column.
+/// An empty value has no effect, except that it turns off the detection of a column. Neither has the converter `none`.
 fn equals_unset(key: &str, value: &Value) -> bool {
-    !key.starts_with("columns.") && [serde_json::json!([]), serde_json::json!({})].contains(value)
+    let is_no_converter = ["connect.key", "connect.value", "connect.headers"].contains(&key) && value == "none";
+    let is_empty = [serde_json::json!(""), serde_json::json!([]), serde_json::json!({})].contains(value);
+    is_no_converter || (is_empty && !key.starts_with("columns."))
 }
 
 type ValuesByKey = BTreeMap<String, Value>;
@@ -63,6 +73,8 @@ pub struct RecordSettingsState {
     pub names_table: bool,
     /// Whether `postgres.slot` was given.
     pub names_slot: bool,
+    /// Whether the process was given a configuration file, or more than the addresses of the servers.
+    pub is_configured: bool,
     /// `None` until the stored settings have been read.
     pub comparison: Option<SettingsComparison>,
 }
@@ -119,7 +131,10 @@ fn is_same_table(one: &str, other: &str) -> bool {
 impl RecordSettingsState {
     /// Collects the values that `settings` was loaded from.
     pub(super) fn of(settings: &Settings, sources: &[EffectiveSetting]) -> RecordSettingsState {
-        let given = || sources.iter().filter(|setting| !matches!(setting.source, SettingSource::Default));
+        let is_given = |setting: &&EffectiveSetting| {
+            !matches!(setting.source, SettingSource::Default) && setting.unset != tables::INHERITED
+        };
+        let given = || sources.iter().filter(is_given);
         let values = |prefix: &str, topic: &str| {
             let value = |setting: &EffectiveSetting| {
                 let key = setting.key.strip_prefix(prefix)?;
@@ -130,16 +145,14 @@ impl RecordSettingsState {
             };
             given().filter_map(value).collect::<ValuesByKey>()
         };
-        let of_table = |table: &TableSettings| {
-            let mut own = values(&full_key(Some(&table.name), ""), &table.topic);
-            own.retain(|key, _| key != "route.topic" || table.topic != settings.main.topic);
-            (table.name.clone(), own)
-        };
+        let of_table =
+            |table: &TableSettings| (table.name.clone(), values(&full_key(Some(&table.name), ""), &table.topic));
         let tables = settings.sections.iter().map(of_table).collect();
         RecordSettingsState {
             own: RecordSettings { values: values("", &settings.main.topic), tables },
             names_table: given().any(|setting| setting.key == "postgres.table"),
             names_slot: given().any(|setting| setting.key == "postgres.slot"),
+            is_configured: given().any(|setting| !ADDRESSES.iter().any(|prefix| setting.key.starts_with(prefix))),
             ..RecordSettingsState::default()
         }
     }

@@ -44,6 +44,20 @@ macro_rules! choice {
     };
 }
 
+/// Defines a string that is unset by an empty value.
+macro_rules! optional_text {
+    ($($field:ident).+) => {
+        Kind::Text(|c, text| {
+            c.$($field).+ = Default::default();
+            if !text.is_empty() {
+                values::printable(text)?;
+                c.$($field).+ = text.to_owned().into();
+            }
+            Ok(text.to_owned())
+        })
+    };
+}
+
 /// Defines the setting `headers.<field>`.
 macro_rules! header {
     ($field:ident, $help:literal) => {
@@ -57,6 +71,7 @@ macro_rules! header {
 pub(super) mod columns;
 mod connect;
 mod failover;
+mod messages;
 mod monitoring;
 
 /// Converts a size. Within the limits of the settings, the result never saturates on a platform that librdkafka
@@ -475,13 +490,7 @@ pub static SETTINGS: &[Setting] = &[
          `walpost prune` use it",
     )
     .unset("the relay does not prune", "\"7d\""),
-    Setting::new(
-        "messages.prefix",
-        text!(printable, messages.prefix),
-        "The prefix of the logical messages that walpost publishes as events. An application writes such an event with \
-         `pg_logical_emit_message(true, prefix, json)`, without a row in the outbox table",
-    )
-    .unset("logical messages are ignored", "\"outbox\""),
+    messages::PREFIX,
     monitoring::HTTP_LISTEN,
     monitoring::HTTP_HOSTS,
     monitoring::HTTP_TOKEN,

@@ -12,6 +12,9 @@ use crate::names::TablePattern;
 /// The section of the file that holds one section for each table.
 pub(crate) const TABLES: &str = "tables";
 
+/// What it means that the section of a table has no `route.topic`.
+pub(super) const INHERITED: &str = "the topic is inherited";
+
 /// The settings that can differ between tables, as keys or prefixes of keys.
 const PER_TABLE: [&str; 10] = [
     "preset",
@@ -99,7 +102,12 @@ pub(super) fn load(
         if let Some(setting) = settings::find("route.topic").filter(|_| !has_topic) {
             // This entry makes `config show` list a table that has no settings of its own.
             let value = Some(toml::Value::String(own.main.topic.clone()));
-            sources.push(EffectiveSetting { key: format!("{section}.{}", setting.key), value, unset: "", source });
+            sources.push(EffectiveSetting {
+                key: format!("{section}.{}", setting.key),
+                value,
+                unset: INHERITED,
+                source,
+            });
         }
         sections.push(own.main);
     }

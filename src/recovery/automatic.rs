@@ -215,7 +215,7 @@ async fn find_cause(
 ) -> Fallible<Option<(RecoveryCause, RecoveryNote)>> {
     let note: Option<RecoveryNote> = notes::read(client, &outbox.postgres.slot, RecoveryNote::KEY).await?;
     let resume_facts = database.slot_history(outbox, None);
-    match auto_recovery::cause(&resume_facts, outbox.auto_recover, note.as_ref(), &connector.address_digest()?) {
+    match auto_recovery::cause(&resume_facts, outbox.auto_recover, note.as_ref(), &connector.hosts()?) {
         // The owner has changed since the relay looked, and its next attempt to start accepts that.
         Err(RecoveryRefusal::OtherOutbox) if owner::has_changed(client, outbox).await? => {
             try_again("the publication has a new owner")

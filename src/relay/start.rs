@@ -47,7 +47,6 @@ use crate::status::{LeaderStatus, State, Telemetry};
 use crate::store::checkpoint::{self};
 use crate::store::parked::{self, Rerouting, left_behind};
 use crate::store::receipts::ReceiptQueue;
-use crate::store::shards::reopened;
 use crate::store::take_over::{self, TakeOver};
 use crate::store::{definition, shard_layout};
 use crate::store::{leader, owner};
@@ -59,6 +58,7 @@ use crate::units::Lsn;
 mod begin;
 mod blocked;
 mod checks;
+mod destination;
 mod first_start;
 mod queues;
 mod resume;
@@ -138,7 +138,6 @@ pub(crate) struct SessionStarter {
 /// A warning that is logged only once per process.
 #[derive(PartialEq, Eq, Hash)]
 enum StartWarning {
-    RowFilter,
     UnmarkedRows,
     /// A warning about the columns of the table with this OID.
     Columns(u32),
@@ -333,6 +332,7 @@ impl SessionStarter {
                           failover walpost retries automatically";
             return Err(transient(ErrorKind::ReadOnly, reason, remedy));
         }
+        self.check_destination(client).await?;
         if let Some(prepare) = &mut self.prepare {
             prepare.prepare(client, kafka_cluster, &self.telemetry).await?;
         }
@@ -379,17 +379,6 @@ impl SessionStarter {
         // be omitted.
         let tables = inspection.all_tables(client, outbox).await?.map_err(StartBlocked::Misconfigured)?;
         self.warn_about_tables(&tables);
-        let mut unconfigured = tables.iter().filter(|inspected| inspected.table.own.row_filter.is_empty());
-        if let Some(filter) = unconfigured.find_map(InspectedTable::row_filter)
-            && !layout.is_divided()
-            && reopened(filter) == filter
-            && self.warned.insert(StartWarning::RowFilter)
-        {
-            tracing::warn!(
-                "the publication {} omits every row for which {filter} is not true: those rows are never published",
-                outbox.postgres.publication
-            );
-        }
         Ok(StartPlan { inspection, verdict, from, tables, closes_at, take_over })
     }
 

@@ -267,6 +267,7 @@ pub async fn skip_to(client: &Client, slot: &str, lsn: Lsn) -> Result<bool, Quer
 
 /// Transfers the checkpoint to this relay, and clears its Kafka cluster so that the next run stores its own.
 pub async fn adopt(client: &Client, slot: &str, relay: &str) -> Result<bool, QueryError> {
+    super::hosts::forget(client, slot).await?;
     execute(client, statement!(checkpoint, adopt), &[&slot, &relay]).await
 }
 

@@ -26,6 +26,7 @@ mod joined;
 mod list;
 mod settings;
 mod sweep;
+mod vanished;
 
 pub(crate) use joined::{JoinRecord, retire, was_served};
 pub(crate) use list::{refresh, store_all};
@@ -33,6 +34,7 @@ use settings::StoredSettings;
 pub(crate) use settings::{changed_settings, complete, store_settings};
 use sweep::FinishedSweep;
 pub(crate) use sweep::{set_swept_to, swept_to};
+pub(crate) use vanished::vanished_settings;
 
 const WHAT: &str = "walpost.definitions";
 /// The first Postgres version that has the predicate `IS JSON`.

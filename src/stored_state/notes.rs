@@ -3,7 +3,7 @@
 /// One note of a checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// The address of the last relay, and the automatic recoveries that have begun since it streamed.
+    /// The hosts of the last relay, and the automatic recoveries that have begun since it streamed.
     Recovery,
     /// The tables that an interrupted recovery has completed.
     Progress,

@@ -1,5 +1,6 @@
 //! The relay as a process: signals, resource limits, supervisors and a second instance.
 
+mod destination;
 mod faults;
 mod operation;
 mod sigterm;

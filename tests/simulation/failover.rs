@@ -4,6 +4,7 @@
 use tokio::time::Instant;
 use walpost::catalog::history::auto_recovery::RecoveryNote;
 use walpost::config::AutoRecover;
+use walpost::postgres::HostList;
 use walpost::store::checkpoint::LastHolderState;
 use walpost::units::Lsn;
 
@@ -73,14 +74,15 @@ impl WorldState {
         }
     }
 
-    /// Returns the address with which the relays are configured.
-    pub fn address(&self) -> &'static str {
-        if self.incidents.copy == Some(RestoredCopy::OtherAddress) { "copy" } else { "original" }
+    /// Returns the hosts with which the relays are configured.
+    pub fn hosts(&self) -> HostList {
+        let host = if self.incidents.copy == Some(RestoredCopy::OtherAddress) { "copy" } else { "original" };
+        HostList { names: vec![host.to_owned()], ..HostList::default() }
     }
 
     /// Writes the note with which a session in `epoch` begins.
     pub fn write_streaming_note(&mut self, epoch: i64) {
-        self.write_note(RecoveryNote { address: self.address().to_owned(), attempts: None });
+        self.write_note(RecoveryNote::streaming(self.hosts()));
         self.incidents.recoveries_in_a_row = 0;
         let checkpoint = self.postgres.checkpoint.as_ref();
         if checkpoint

@@ -76,6 +76,7 @@ pub struct TortureCluster {
     pub event_log: EventLog,
     pub kafka: Kafka,
     pub postgres: Postgres,
+    unused_port: u16,
     pub promotions: Option<Promotions>,
     pub fixture: OutboxFixture,
     pub relays: [SupervisedRelay; 2],
@@ -139,6 +140,7 @@ impl TortureCluster {
         let now = Instant::now();
         TortureCluster {
             event_log,
+            unused_port: free_port(),
             relays: [relay('a'), relay('b')],
             kafka,
             postgres,
@@ -173,13 +175,25 @@ impl TortureCluster {
         self.relays[1].line.lead_to(NOWHERE);
     }
 
+    /// The relays of a slot must have a host in common. Nothing listens there, so each still depends on its own line.
+    fn url_through(&self, port: u16) -> String {
+        format!("postgres://postgres@127.0.0.1:{port},127.0.0.1:{}/{}", self.unused_port, self.fixture.name)
+    }
+
+    /// Returns a command with the relays' settings, which bypasses their lines.
+    pub fn command(&self, arguments: &str) -> WalpostCommand {
+        let command = self.fixture.walpost(arguments).env("WALPOST_DATABASE_URL", self.url_through(self.postgres.port));
+        // A streamed logical message causes a fallback. A relay that expects such messages does not recover by itself.
+        if self.promotions.is_some() { command } else { command.env("WALPOST_MESSAGES_PREFIX", "bulk") }
+    }
+
     fn relay_url(&self, index: usize) -> String {
-        let database = &self.fixture.name;
+        let (database, unused) = (&self.fixture.name, self.unused_port);
         if self.promotions.is_none() {
-            return self.postgres.url_by(&self.relays[index].line, database);
+            return self.url_through(self.relays[index].line.port);
         }
         let hosts = self.relays.each_ref().map(|relay| format!("127.0.0.1:{}", relay.line.port)).join(",");
-        format!("postgres://postgres@{hosts}/{database}?target_session_attrs=read-write")
+        format!("postgres://postgres@{hosts},127.0.0.1:{unused}/{database}?target_session_attrs=read-write")
     }
 
     pub fn create_topics(&mut self, workload: &WorkloadSettings, partitions: i32) {
@@ -209,14 +223,12 @@ impl TortureCluster {
 
     pub fn start_relay(&mut self, index: usize) {
         let url = self.relay_url(index);
+        let command = self.command("run").env("WALPOST_BROKERS", self.kafka.proxied_bootstrap());
         let relay = &mut self.relays[index];
-        let command = self.fixture.walpost("run").env("WALPOST_BROKERS", self.kafka.proxied_bootstrap());
         let command = command.env("WALPOST_DATABASE_URL", url);
         let (window, linger) = SETTINGS[relay.starts % SETTINGS.len()];
         let command = command.env("WALPOST_WINDOW_MESSAGES", window);
         let command = if let Some(linger) = linger { command.env("WALPOST_KAFKA_LINGER_MS", linger) } else { command };
-        // A streamed logical message causes a fallback. A relay that expects such messages does not recover by itself.
-        let command = if self.promotions.is_some() { command } else { command.env("WALPOST_MESSAGES_PREFIX", "bulk") };
         let command = command.env("WALPOST_READ_BACK", self.read_back.to_string());
         relay.process = Some(command.spawn());
         relay.starts += 1;

@@ -239,9 +239,9 @@ fn end_relays(cluster: &mut TortureCluster, good: bool) {
     if !good {
         cluster.event_log.finding(format!("the relays did not catch up within {CATCH_UP_WITHIN:?} of the last fault"));
         if cluster.promotions.is_some() {
-            cluster.fixture.walpost("recover --yes").output(seconds(180));
+            cluster.command("recover --yes").output(seconds(180));
         }
-        cluster.fixture.catch_up(seconds(180));
+        cluster.command("run --until-caught-up").succeeds(seconds(180));
     }
 }
 

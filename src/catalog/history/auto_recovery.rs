@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{ResumeFacts, ResumeVerdict, judge, other_database};
 use crate::catalog::checkpoint::HoldingCommand;
 use crate::config::AutoRecover;
+use crate::postgres::HostList;
 use crate::stored_state::notes::Note;
 
 /// The number of recoveries in a row that may end in a crash or a permanent error, before the relay waits for an operator.
@@ -44,11 +45,27 @@ pub struct RecoveryNote {
     /// The cause and the number of the automatic recoveries that have begun since then. A temporary failure resets
     /// the number.
     pub attempts: Option<(RecoveryCause, u32)>,
+    /// The hosts of that relay, or `None` if its release stored only their digest. An empty list accepts every host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hosts: Option<Vec<String>>,
 }
 
 impl RecoveryNote {
     /// The key of this note.
     pub const KEY: Note = Note::Recovery;
+
+    /// Returns the note of a relay that begins to stream through one of `hosts`.
+    pub fn streaming(hosts: HostList) -> RecoveryNote {
+        RecoveryNote { address: hosts.digest, attempts: None, hosts: Some(hosts.names) }
+    }
+
+    /// Returns whether `hosts` lead to the database that the last relay has served, rather than to a copy of it.
+    pub fn accepts(&self, hosts: &HostList) -> bool {
+        match &self.hosts {
+            Some(known) => known.is_empty() || known.iter().any(|host| hosts.names.contains(host)),
+            None => hosts.digest == self.address || hosts.partial_digests.contains(&self.address),
+        }
+    }
 
     /// Returns the note that must be stored before another recovery begins.
     pub fn with_attempt(self, cause: RecoveryCause) -> RecoveryNote {
@@ -67,7 +84,7 @@ pub enum RecoveryRefusal {
     OtherOutbox,
     #[error("no relay has streamed from the slot since `walpost setup` last created or upgraded the schema walpost")]
     NeverStreamed,
-    #[error("the last relay was configured with other hosts, ports or another database, so this server may be a copy")]
+    #[error("the last relay was configured with other hosts, so this server may be a copy")]
     OtherAddress,
     #[error("this server was restored to a point in time")]
     Restored,
@@ -80,12 +97,11 @@ pub enum RecoveryRefusal {
 }
 
 /// Returns why the relay should recover, or `None` if the slot needs no recovery or an operator's command has begun one.
-/// `address` is this relay's own [`RecoveryNote::address`].
 pub fn cause(
     resume_facts: &ResumeFacts<'_>,
     mode: AutoRecover,
     note: Option<&RecoveryNote>,
-    address: &str,
+    hosts: &HostList,
 ) -> Result<Option<RecoveryCause>, RecoveryRefusal> {
     let Some(checkpoint) = resume_facts.checkpoint else { return Ok(None) };
     let is_own = checkpoint.was_set_by(HoldingCommand::Run) && !injected_bug!(AbandonsItsRecovery);
@@ -111,7 +127,7 @@ pub fn cause(
         _ if mode == AutoRecover::Never => RecoveryRefusal::Disabled,
         _ if is_other_outbox && !injected_bug!(RecoversAnotherOutbox) => RecoveryRefusal::OtherOutbox,
         None => RecoveryRefusal::NeverStreamed,
-        Some(note) if note.address != address && !injected_bug!(RecoversACopy) => RecoveryRefusal::OtherAddress,
+        Some(note) if !note.accepts(hosts) && !injected_bug!(RecoversACopy) => RecoveryRefusal::OtherAddress,
         _ if is_deliberate && !injected_bug!(RecoversADroppedSlot) => RecoveryRefusal::Deliberate,
         _ if is_futile && !injected_bug!(RecoversForever) => RecoveryRefusal::NoProgress,
         _ => return Ok(Some(cause)),

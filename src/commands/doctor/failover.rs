@@ -125,8 +125,8 @@ pub(crate) async fn note_recovery(input: &FailoverInput<'_>, position: &mut Chec
     let history = inspection.slot_history(outbox, None);
     if position.outcome == CheckSeverity::Fail
         && let Ok(note) = notes::read::<RecoveryNote>(session, &outbox.postgres.slot, RecoveryNote::KEY).await
-        && let Ok(address) = connector.address_digest()
-        && let Ok(Some(_)) = auto_recovery::cause(&history, outbox.auto_recover, note.as_ref(), &address)
+        && let Ok(hosts) = connector.hosts()
+        && let Ok(Some(_)) = auto_recovery::cause(&history, outbox.auto_recover, note.as_ref(), &hosts)
         && let Ok(None) = automatic::obstacle(session, outbox).await
     {
         position.remedy.insert_str(0, "a running relay recovers by itself, or its status says why not; otherwise, ");
@@ -190,7 +190,7 @@ fn not_inspected(follower: &PhysicalReplica) -> CheckResult {
         follower.label()
     );
     let remedy = "list every server that can be promoted in the connection string; if the relay uses an address that \
-                  follows the primary, list them only for doctor";
+                  follows the primary, add them to it only for doctor";
     CheckResult { remedy: remedy.to_owned(), ..CheckResult::skip(promotion::NAME, why) }
 }
 

@@ -3,7 +3,8 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::catalog::RelationName;
-use crate::catalog::setup_plan::{alter_locked, altered_by_hand};
+use crate::catalog::row_filter::unrequested;
+use crate::catalog::setup_plan::altered_by_hand;
 use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
@@ -120,6 +121,12 @@ fn row_filter(
     name: &str,
 ) -> CheckResult {
     let check = "publication.row_filter";
+    if !input.wants_filter
+        && let Some(problem) = unrequested(table, publication)
+    {
+        let why = "`walpost run` does not stream while the publication omits rows that its settings select";
+        return CheckResult::of(CheckSeverity::Fail, check, why, problem);
+    }
     match publication.row_filter() {
         None if input.is_shard => CheckResult::fail(
             check,
@@ -132,14 +139,7 @@ fn row_filter(
             CheckResult::ok(check, "excludes every row, because new shards have taken over")
         }
         Some(filter) if input.is_shard => CheckResult::ok(check, format!("the rows of one shard: {filter}")),
-        Some(filter) if input.wants_filter => CheckResult::ok(check, format!("only rows for which {filter}")),
-        Some(filter) => CheckResult::warn(
-            check,
-            format!("only rows for which {filter}"),
-            "all other rows never reach Kafka, and are lost unless another relay publishes them",
-            alter_locked(name, &table.sql(), &["DROP", "ADD"].map(|verb| format!("{verb} TABLE {}", table.sql()))),
-        )
-        .with_sql_remedy(),
+        Some(filter) => CheckResult::ok(check, format!("only rows for which {filter}")),
     }
 }
 

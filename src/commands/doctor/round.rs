@@ -1,5 +1,6 @@
 //! Runs the Postgres checks for one slot and table. This module does the I/O, and [`Scope`] decides which checks apply.
 
+use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
 use super::connection::ReplicationResult;
@@ -11,7 +12,7 @@ use super::{
 use crate::catalog::columns::{self, ColumnsError};
 use crate::catalog::server::{PhysicalReplica, RoleFacts, ServerFacts};
 use crate::catalog::{self, Inspection};
-use crate::config::{Settings, Table};
+use crate::config::{Settings, StoredSettingsUse, Table};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::polled_rows;
@@ -173,7 +174,10 @@ impl Round<'_> {
             1
         };
         let conflict = store::shards::conflict(table, shard_count);
-        let tables = inspection.all_tables(session, &table.outbox).await?;
+        let as_relay = table.outbox.with_settings(|settings| {
+            Arc::make_mut(&mut settings.record_settings).stored_use = StoredSettingsUse::Replace;
+        });
+        let tables = inspection.all_tables(session, &as_relay).await?;
         if let Ok(tables) = &tables {
             let by_marks = skipped_backfill(session, &table.outbox, inspection.checkpoint.as_ref(), tables).await;
             let by_deletions = polled_rows::skipped_backfill(session, &table.outbox, inspection, tables).await;
@@ -200,6 +204,13 @@ impl Round<'_> {
         }
         let open_transactions = catalog::slot::open_transactions(self.session, 3).await?;
         self.checks.extend(slot::checks(&history, self.server, &open_transactions));
+        if self.inspection.checkpoint_error.is_none()
+            && let Ok(hosts) = self.connector.hosts()
+            && let Some(problem) = store::hosts::possible_copy(self.session, history.slot_name, &hosts).await?
+        {
+            let why = "a relay with this connection string does not publish";
+            self.checks.push(CheckResult::of(CheckSeverity::Fail, "slot.hosts", why, problem));
+        }
         Ok(())
     }
 

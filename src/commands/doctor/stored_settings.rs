@@ -1,6 +1,6 @@
 //! Completes the settings of `doctor` with those that the relay has stored, and reports how they differ.
 
-use super::CheckResult;
+use super::{CheckResult, CheckSeverity};
 use crate::config::Settings;
 use crate::operations::connect;
 use crate::store::definition;
@@ -14,6 +14,15 @@ pub(super) async fn complete(settings: &Settings) -> Settings {
         definition::complete(&session, settings).await.ok()
     };
     completed.await.unwrap_or_else(|| settings.clone())
+}
+
+/// Checks whether a relay would refuse the settings as they were given. A shell that has only the addresses says nothing
+/// about the relay's own configuration, so the result is then a warning.
+pub(super) async fn vanished(given: &Settings) -> Option<CheckResult> {
+    let (_, session) = connect::postgres(given, "walpost doctor").await.ok()?;
+    let problem = definition::vanished_settings(&session, given).await.ok()??;
+    let severity = if given.record_settings.is_configured { CheckSeverity::Fail } else { CheckSeverity::Warn };
+    Some(CheckResult::of(severity, "settings.missing", "`walpost run` refuses to start without them", problem))
 }
 
 pub(super) fn checks(settings: &Settings) -> Vec<CheckResult> {

@@ -3,9 +3,19 @@
 use super::{Kind, Setting};
 use crate::config::{BinaryMode, Converter, DecimalMode, TimeMode, values};
 
+/// Defines a choice among converters, or of none.
+macro_rules! converter {
+    ($field:ident { $($name:literal => $variant:ident),+ }) => {
+        Kind::Choice(&[
+            ("none", |c| c.main.connect.$field = None),
+            $(($name, |c| c.main.connect.$field = Some(Converter::$variant))),+
+        ])
+    };
+}
+
 pub(super) const KEY: Setting = Setting::new(
     "connect.key",
-    choice!(c => c.main.connect.key, Converter {
+    converter!(key {
         "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema
     }),
     "The Kafka Connect converter that walpost emulates for the record's key",
@@ -14,7 +24,7 @@ pub(super) const KEY: Setting = Setting::new(
 
 pub(super) const VALUE: Setting = Setting::new(
     "connect.value",
-    choice!(c => c.main.connect.value, Converter {
+    converter!(value {
         "string" => String, "bytes" => Bytes, "json" => Json, "json_with_schema" => JsonWithSchema
     }),
     "The Kafka Connect converter that walpost emulates for the record's value",
@@ -27,7 +37,7 @@ pub(super) const VALUE: Setting = Setting::new(
 
 pub(super) const HEADERS: Setting = Setting::new(
     "connect.headers",
-    choice!(c => c.main.connect.headers, Converter {
+    converter!(headers {
         "simple" => Simple, "string" => String, "json" => Json, "json_with_schema" => JsonWithSchema
     }),
     "The Kafka Connect converter that walpost emulates for the message id header and for headers.columns",
@@ -69,18 +79,20 @@ pub(super) const ENVELOPE: Setting = Setting::new(
 
 pub(super) const SCHEMA_PREFIX: Setting = Setting::new(
     "connect.schema_prefix",
-    text!(printable, main.connect.schema_prefix),
+    optional_text!(main.connect.schema_prefix),
     "The prefix of the envelope's schema name, as with Debezium's topic.prefix. With `json_with_schema`, the prefix \
      `shop`, the table `public.outbox` and the aggregate type `order` give the name `shop.public.outbox.order.Value`",
 )
-.unset("the schema name has no prefix", "\"shop\"");
+.unset("the schema name has no prefix", "\"shop\"")
+.empty("the schema name has no prefix");
 
 pub(super) const TIMESTAMP: Setting = Setting::new(
     "connect.timestamp",
-    text!(printable, main.connect.timestamp),
+    optional_text!(main.connect.timestamp),
     "The column that contains the record's timestamp. Its type must be timestamp or timestamptz",
 )
-.unset("the timestamp is the time at which the record is sent", "\"created_at\"");
+.unset("the timestamp is the time at which the record is sent", "\"created_at\"")
+.empty("the timestamp is the time at which the record is sent");
 
 pub(super) const TIMES: Setting = Setting::new(
     "connect.times",

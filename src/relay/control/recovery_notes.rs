@@ -5,7 +5,7 @@ use crate::catalog::InspectedTable;
 use crate::catalog::history::auto_recovery::RecoveryNote;
 use crate::config::Outbox;
 use crate::postgres::query::within;
-use crate::postgres::{Client, QueryError};
+use crate::postgres::{Client, HostList, QueryError};
 use crate::relay::phantoms::TopicNoteWriter;
 use crate::store::notes;
 use crate::store::receipts::{ReceiptStore, SettledRows};
@@ -24,11 +24,15 @@ impl RecoveryNoteWriter {
     pub fn new(
         outbox: &Outbox,
         tables: &[InspectedTable],
-        address: String,
+        mut hosts: HostList,
         topics: TopicNoteWriter,
     ) -> RecoveryNoteWriter {
+        // A development database is reached under several names, and has no copies to guard against.
+        if outbox.is_development {
+            hosts.names.clear();
+        }
         RecoveryNoteWriter {
-            unwritten: Some(RecoveryNote { address, attempts: None }),
+            unwritten: Some(RecoveryNote::streaming(hosts)),
             topics,
             slot: outbox.postgres.slot.clone(),
             tables: tables.iter().map(|inspected| LastRowWatch::new(&inspected.table, &inspected.facts)).collect(),

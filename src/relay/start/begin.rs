@@ -153,7 +153,7 @@ impl SessionStarter {
             let joiner = self.joiner.get_or_insert_with(|| Joiner::start(self.connector.clone(), outbox.clone()));
             list = Some(ListWatch::new(outbox.clone(), joiner.clone(), gaps));
         }
-        let address = self.connector.address_digest().map_err(ConnectError::from)?;
+        let hosts = self.connector.hosts().map_err(ConnectError::from)?;
         let topics = TopicNoteWriter::new(outbox, telemetry.clone());
         Ok(ControlContext {
             outbox: outbox.clone(),
@@ -167,7 +167,7 @@ impl SessionStarter {
             list,
             connectors: ConnectorWatch::new(telemetry.clone(), plan.take_over),
             status: StatusWriter::new(telemetry.clone(), self.resume_state.holder(), self.outbox.http.listen),
-            notes: RecoveryNoteWriter::new(outbox, &plan.tables, address, topics),
+            notes: RecoveryNoteWriter::new(outbox, &plan.tables, hosts, topics),
             scheduler: (!self.until_caught_up).then(|| Scheduler::new(self.connector.clone(), telemetry.clone())),
         })
     }

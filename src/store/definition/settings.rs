@@ -18,7 +18,7 @@ use crate::stored_state;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct StoredSettings {
     #[serde(flatten)]
-    settings: RecordSettings,
+    pub(super) settings: RecordSettings,
     /// Whether a relay has stored them. `setup` stores its settings only until one has.
     by_relay: bool,
     /// Whether a backfill has published rows with them, before any relay has stored its own.
@@ -27,6 +27,17 @@ pub(super) struct StoredSettings {
     /// See [`SettingsComparison::pruned`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pruned: Vec<String>,
+}
+
+impl StoredSettings {
+    /// Names the process that has stored the settings.
+    pub(super) fn author(&self) -> &'static str {
+        match (self.by_relay, self.by_backfill) {
+            (true, _) => "the previous relay",
+            (false, true) => "the backfill",
+            (false, false) => "the setup",
+        }
+    }
 }
 
 /// Stores the settings of the outbox, if the role is permitted to. This must follow the definitions of its tables.
@@ -72,17 +83,15 @@ pub(crate) async fn changed_settings(
     let Some((definition, stored)) = with_settings.filter(|_| !outbox.is_development) else { return Ok(None) };
     let mut changes = outbox.changes_since(&stored.settings);
     changes.retain(|change| !names_inferred_column(change, definition, &rows));
-    let whose = match (stored.by_relay, stored.by_backfill) {
-        // The user is correcting a relay that has published nothing.
-        (true, _) if is_unused => return Ok(None),
-        (true, _) => "the previous relay",
-        (false, true) => "the backfill",
-        (false, false) => {
-            // `setup` need not be given every setting.
-            changes.retain(|change| change.stored.is_some() && stored.settings.is_given(&change.key));
-            "the setup"
-        }
-    };
+    // The user is correcting a relay that has published nothing.
+    if stored.by_relay && is_unused {
+        return Ok(None);
+    }
+    // `setup` need not be given every setting.
+    if !stored.by_relay && !stored.by_backfill {
+        changes.retain(|change| change.stored.is_some() && stored.settings.is_given(&change.key));
+    }
+    let whose = stored.author();
     let listed = Vec::from_iter(changes.iter().take(SHOWN).map(SettingDifference::as_change)).join(", ");
     Ok((!changes.is_empty()).then(|| {
         Diagnosis::new(
@@ -155,7 +164,7 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
     Ok(settings)
 }
 
-async fn find(client: &Client, table: &str) -> Result<Option<catalog::TableFacts>, QueryError> {
+pub(super) async fn find(client: &Client, table: &str) -> Result<Option<catalog::TableFacts>, QueryError> {
     let Ok(name) = TableName::parse(table) else { return Ok(None) };
     Ok(catalog::table(client, &name).await?.found().cloned())
 }

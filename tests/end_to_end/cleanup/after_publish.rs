@@ -36,9 +36,14 @@ fn only_rows_that_are_in_kafka_are_marked() {
          with (publish = 'insert', publish_via_partition_root = true)",
     );
     let (open, published) = unpublished(&fixture, kafka, &insert);
-    let doctor = fixture.walpost("doctor --json").env("WALPOST_AFTER_PUBLISH", "mark").output(seconds(60));
-    assert_eq!(doctor.check("after_publish").outcome, "ok");
-    let relay = fixture.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
+    let marking = |arguments| {
+        fixture
+            .walpost(arguments)
+            .env("WALPOST_AFTER_PUBLISH", "mark")
+            .env("WALPOST_ROUTE_ROW_FILTER", "published_at is null")
+    };
+    assert_eq!(marking("doctor --json").output(seconds(60)).check("after_publish").outcome, "ok");
+    let relay = marking("run").spawn();
     relay.wait_published(published, seconds(40));
     let sql = fixture.sql();
     let left = || {
@@ -91,7 +96,7 @@ fn only_rows_that_are_in_kafka_and_old_are_deleted() {
     // Nothing has been published yet.
     let prune = || fixture.walpost("prune --older-than 1d --yes --json").succeeds(seconds(30)).json();
     assert_eq!(prune()["deleted"], 0);
-    let relay = fixture.walpost("run").spawn();
+    let relay = fixture.walpost("run").env("WALPOST_ROUTE_ROW_FILTER", "aggregate_id <> 'private'").spawn();
     relay.wait_published(published + 1, seconds(40));
     wait_for(seconds(40), "the parked message", || relay.metric("walpost_parked_messages", "") == Some(1.0));
     open.execute("commit");
@@ -219,7 +224,7 @@ fn rows_that_a_former_publication_left_out_never_count_as_published() {
     fixture.walpost("setup --grants relay").succeeds(seconds(30));
     insert("private");
     insert("early");
-    let relay = fixture.walpost("run").spawn();
+    let relay = fixture.walpost("run").env("WALPOST_ROUTE_ROW_FILTER", "aggregate_id <> 'private'").spawn();
     let would = || fixture.walpost("prune --older-than 1d --dry-run").output(seconds(30));
     wait_for(seconds(60), "the checkpoint to cover the published row", || would().stdout.starts_with("1 row "));
     relay.stop();

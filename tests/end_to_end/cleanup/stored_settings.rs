@@ -80,7 +80,7 @@ fn only_a_relay_replaces_the_stored_settings() {
     bare(&postgres, &outbox, "setup").succeeds(seconds(60));
     outbox.walpost("setup").env("WALPOST_TOPIC", "other").succeeds(seconds(60));
     assert_eq!(replayed_key(), Some(b"c".into()));
-    outbox.catch_up();
+    outbox.walpost("run --until-caught-up").env("WALPOST_COLUMNS_AGGREGATE_ID", "aggregate_id").succeeds(seconds(60));
     assert_eq!(replayed_key(), Some(b"k".into()));
 }
 

@@ -213,14 +213,15 @@ fn a_recovery_after_a_change_of_the_publication_keeps_the_evidence_unless_a_filt
     for (filter, cause, repair, left) in [
         ("", "set (publish = '')", "set (publish = 'insert')", ""),
         ("", "drop table outbox_messages", "add table outbox_messages", ""),
-        ("where (payload <> 'filtered')", "drop table outbox_messages", "add table outbox_messages", "filtered"),
+        ("payload <> 'filtered'", "drop table outbox_messages", "add table outbox_messages", "filtered"),
     ] {
         let outbox = ShortPayloadOutbox::new(&postgres, "");
-        outbox.sql.execute(&format!(
-            "create publication walpost for table outbox_messages {filter} with (publish = 'insert')"
-        ));
-        outbox.run("setup");
-        let relay = outbox.walpost("run").spawn();
+        let filtered = |arguments| match filter {
+            "" => outbox.walpost(arguments),
+            filter => outbox.walpost(arguments).env("WALPOST_ROUTE_ROW_FILTER", filter),
+        };
+        filtered("setup").succeeds(seconds(60));
+        let relay = filtered("run").spawn();
         relay.wait_streaming();
         outbox.add("1 filtered");
         outbox.wait_horizon();

@@ -77,7 +77,9 @@ fn logical_messages_prevent_sharding_and_arrive_again_after_a_merge() {
     assert_eq!((slots(), kafka.count(&[&topic])), (2, 1));
 
     fixture.walpost("setup --shards 1").succeeds(seconds(60));
-    fixture.catch_up(seconds(60));
+    let refused = fixture.walpost("run --until-caught-up").output(seconds(60));
+    assert!(refused.code == 78 && refused.stderr.contains("messages.prefix was"), "{refused:?}");
+    with("run --until-caught-up").env("WALPOST_MESSAGES_PREFIX", "").succeeds(seconds(60));
     emit(2);
     with("doctor").succeeds(seconds(60));
     with("run --until-caught-up").succeeds(seconds(60));

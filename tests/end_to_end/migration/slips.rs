@@ -32,11 +32,14 @@ fn a_relay_without_the_file_of_the_backfill_says_so() {
     let backfill = in_folder("backfill --where-unpublished --yes -c walpost.toml").succeeds(seconds(60));
     assert!(backfill.stdout.contains("`walpost run -c walpost.toml`"), "{backfill:?}");
 
-    let relay = in_folder("run").spawn();
+    let refused = in_folder("run --until-caught-up").output(seconds(60));
+    let missing = ["settings of the backfill are missing", "./walpost.toml exists, but is not read"];
+    assert!(refused.code == 78 && missing.iter().all(|text| refused.stderr.contains(text)), "{refused:?}");
+
+    let relay = in_folder("run").env("WALPOST_HEADERS_ID", "id").spawn();
     let changed = warning(&relay, "settings_changed");
     assert!(changed.ends_with(r#"of the backfill: headers.id was "message_id" and is now "id""#), "{changed}");
     assert!(warning(&relay, "unmarked_rows").contains("published_at"));
-    relay.wait_log("./walpost.toml exists, but is not read", seconds(30));
     relay.wait_streaming();
     relay.stop();
 

@@ -19,6 +19,16 @@ fn switch_to(outbox: &mut NumberedOutbox, url: String) {
     outbox.reconnect();
 }
 
+/// Moves the outbox to another server. The adoption succeeds, but the missing slot still needs a decision.
+#[track_caller]
+fn adopt_at(outbox: &mut NumberedOutbox, url: String) {
+    switch_to(outbox, url);
+    let refused = outbox.fixture.walpost("recover --all-rows --yes").output(seconds(60));
+    assert!(refused.code == 78 && refused.stderr.contains("may be a copy"), "{refused:?}");
+    let adopted = outbox.fixture.walpost("setup --adopt").output(seconds(60));
+    assert!(adopted.code == 100 && adopted.stdout.contains("adopted"), "{adopted:?}");
+}
+
 /// `needs_all_rows` means that the copy's transaction ids do not show which rows were published.
 #[track_caller]
 fn assert_stops_until_recovered(outbox: &NumberedOutbox, needs_all_rows: bool) {
@@ -73,7 +83,7 @@ fn a_base_backup_is_recovered_from_its_horizon_slow() {
     copy.drop_slots();
     copy.start();
     let url = copy.url(&outbox.fixture.name);
-    switch_to(&mut outbox, url);
+    adopt_at(&mut outbox, url);
     assert_stops_until_recovered(&outbox, false);
 }
 
@@ -90,7 +100,7 @@ fn a_dump_restored_on_another_server_needs_all_rows_slow() {
     let without_psql_commands: Vec<&str> = dump.lines().filter(|line| !line.starts_with('\\')).collect();
     let other = Postgres::start_major(MAJOR);
     other.create_database("restored").execute(&without_psql_commands.join("\n"));
-    switch_to(&mut outbox, other.url("restored"));
+    adopt_at(&mut outbox, other.url("restored"));
     assert_stops_until_recovered(&outbox, true);
 }
 

@@ -7,6 +7,12 @@ fn at(outbox: &NumberedOutbox, postgres: &Postgres) -> WalpostCommand {
     outbox.fixture.walpost("run").env("WALPOST_DATABASE_URL", postgres.url(&outbox.fixture.name))
 }
 
+/// Gives the outbox's relays a connection string that lists a second server.
+fn list_standby(outbox: &mut NumberedOutbox, primary: &Postgres, standby: &Postgres) {
+    let (hosts, name) = (format!("127.0.0.1:{},127.0.0.1:{}", primary.port, standby.port), &outbox.fixture.name);
+    outbox.fixture.url = format!("postgres://postgres@{hosts}/{name}?target_session_attrs=read-write");
+}
+
 #[track_caller]
 fn promote(postgres: &Postgres) {
     assert!(postgres.sql("postgres").is_true("select pg_promote(true, 30)"));
@@ -30,8 +36,14 @@ fn a_promoted_server_without_the_slot_stops_the_relay_slow() {
     outbox.fixture.catch_up(seconds(40));
     let mut new = old.copy(true, &[]);
     outbox.reconnect();
+    list_standby(&mut outbox, &old, &new);
+    outbox.fixture.catch_up(seconds(40));
+    let end = outbox.end_of_wal();
+    wait_for(seconds(30), "the standby to catch up", || {
+        new.sql("postgres").is_true(&format!("select pg_last_wal_replay_lsn() >= '{end}'"))
+    });
     // The relay does not stream from a standby but waits, because it may be promoted at any moment.
-    let relay = at(&outbox, &new).spawn();
+    let relay = at(&outbox, &new).env("WALPOST_AUTO_RECOVER", "never").spawn();
     wait_not_ready(&relay, "recovery");
     assert_eq!(
         outbox
@@ -78,6 +90,7 @@ fn a_slot_that_was_copied_to_the_standby_loses_nothing_slow() {
     let new =
         old.copy(true, &["primary_slot_name = 'standby'", "hot_standby_feedback = on", "sync_replication_slots = on"]);
     outbox.reconnect();
+    list_standby(&mut outbox, &old, &new);
     let relay = outbox.fixture.walpost("run").spawn();
     outbox.insert(1..=10);
     outbox.wait_arrived(&Vec::from_iter(1..=10));
@@ -127,7 +140,7 @@ fn a_copy_of_the_server_publishes_nothing_by_itself_slow() {
     let sql = copy.sql(&outbox.fixture.name);
     sql.execute(&outbox.row("k", [2]));
     let relay = at(&outbox, &copy).args("--setup").spawn();
-    relay.wait_state("lost", seconds(40));
+    wait_not_ready(&relay, "may be a copy");
     assert_eq!(sql.number("select count(*) from pg_replication_slots"), 0);
     relay.stop();
     outbox.insert([3]);

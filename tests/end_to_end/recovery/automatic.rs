@@ -92,7 +92,8 @@ fn a_dropped_slot_is_replaced_only_with_always_and_only_at_the_same_address() {
     assert_waits(outbox.set("AUTO_RECOVER", "safe"), "on purpose");
     let proxy = Proxy::before(postgres.port);
     let (own, other) = (postgres.url(&outbox.name), postgres.url_by(&proxy, &outbox.name));
-    assert_waits(outbox.set("AUTO_RECOVER", "always").set("DATABASE_URL", &other), "may be a copy");
+    let refusal = outbox.set("AUTO_RECOVER", "always").set("DATABASE_URL", &other).refuses("run --until-caught-up", 78);
+    assert!(refusal.contains("may be a copy") && outbox.published() == "1 2", "{refusal}");
     // A job that deletes only older rows is no obstacle, and neither is `walpost prune`.
     outbox.sql.execute("delete from outbox_messages where id = 1");
     outbox.set("DATABASE_URL", &own).catch_up();

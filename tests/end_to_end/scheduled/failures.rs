@@ -103,7 +103,8 @@ fn after_a_restore_due_events_wait_for_the_new_slot_slow() {
     schedule(&outbox, "0", "after");
     let restored = original.copy(false, &[]);
     outbox.sql = restored.sql(&outbox.name);
-    outbox.set("DATABASE_URL", &restored.url(&outbox.name));
+    // The adoption leaves the decision about the missing slot open.
+    outbox.set("DATABASE_URL", &restored.url(&outbox.name)).refuses("setup --adopt", 100);
     let relay = outbox.walpost("run").spawn();
     relay.wait_state("lost", seconds(30));
     hold(seconds(3), "the event to wait", || waiting(&outbox) == "after");

@@ -72,6 +72,7 @@ fn large_objects_and_filtered_updates_are_refused_before_the_first_row_slow() {
     sql.execute(statement(&said, "ALTER PUBLICATION", ", then"));
     fixture.walpost("recover --yes").succeeds(seconds(60));
     insert(&fixture, "payload, state", "'2', 'ready'");
-    fixture.catch_up(seconds(60));
+    let relay = fixture.walpost("run --until-caught-up").env("WALPOST_ROUTE_ROW_FILTER", "state = 'ready'");
+    relay.succeeds(seconds(60));
     assert_eq!(published(&fixture), [b"1", b"2"]);
 }

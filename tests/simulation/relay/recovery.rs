@@ -51,16 +51,16 @@ impl RelayProcess {
             return Err(Unfinished::Pending);
         }
         let inspect = |it: &mut WorldState| {
-            Some((it.facts(), it.postgres.note.clone(), it.address(), it.surroundings(), it.expectation()))
+            Some((it.facts(), it.postgres.note.clone(), it.hosts(), it.surroundings(), it.expectation()))
         };
-        let (facts, note, address, surroundings, expectation) = self.step(sql, inspect).await?;
+        let (facts, note, hosts, surroundings, expectation) = self.step(sql, inspect).await?;
         let refuse = |refusal| {
             if expectation == Expectation::Recovers {
                 self.world.lock().violated(format!("relay {number} waits needlessly, and claims that {refusal}"));
             }
             Unfinished::Refused(refusal)
         };
-        let cause = auto_recovery::cause(&facts.resume_facts(), mode, note.as_ref(), address).map_err(refuse)?;
+        let cause = auto_recovery::cause(&facts.resume_facts(), mode, note.as_ref(), &hosts).map_err(refuse)?;
         let (false, Some(cause), Some(note), Some(old)) = (facts.is_slot_held(), cause, note, facts.checkpoint) else {
             return Err(Unfinished::Pending);
         };

@@ -135,7 +135,7 @@ fn missing_columns_and_missing_inserts_fail() {
 fn an_unusual_but_working_publication_causes_a_warning() {
     assert_eq!(
         names(&changed(|p, _| p.published[0].row_filter = Some("(id > 5)".into()))),
-        [("publication.row_filter", Warn)]
+        [("publication.row_filter", Fail)]
     );
     assert_eq!(names(&changed(|p, _| p.other_operations.updates = true)), [("publication.only_inserts", Warn)]);
     let all = changed(|p, _| {

@@ -1,0 +1,23 @@
+//! Keeps a relay from publishing where it should not: from a copy of the database, or without its predecessor's settings.
+
+use super::{SessionStarter, StartBlocked};
+use crate::postgres::{Client, ConnectError};
+use crate::store::{definition, hosts};
+
+impl SessionStarter {
+    /// This precedes every step that stores or publishes anything. It also precedes the state `standby`, so that a
+    /// rollout never replaces a working leader with a relay that then refuses.
+    pub(super) async fn check_destination(&self, client: &Client) -> Result<(), StartBlocked> {
+        if self.outbox.is_development {
+            return Ok(());
+        }
+        let own = self.connector.hosts().map_err(ConnectError::from)?;
+        if let Some(problem) = hosts::possible_copy(client, &self.outbox.postgres.slot, &own).await? {
+            return Err(StartBlocked::Misconfigured(problem));
+        }
+        match definition::vanished_settings(client, &self.outbox).await? {
+            Some(problem) => Err(StartBlocked::Misconfigured(problem)),
+            None => Ok(()),
+        }
+    }
+}
