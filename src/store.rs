@@ -19,6 +19,7 @@ pub(crate) mod notes;
 pub(crate) mod other_outboxes;
 pub(crate) mod owner;
 pub mod parked;
+pub(crate) mod pruning;
 pub mod shards;
 pub mod steps;
 pub(crate) mod stranger_tables;

@@ -20,6 +20,7 @@ pub(crate) mod partitions;
 pub(crate) mod polling_relay;
 pub(crate) mod pre_slot_rows;
 pub(crate) mod poller_marks;
+pub(crate) mod pruned_rows;
 pub mod reader;
 pub mod receipts;
 pub mod recovery;

@@ -63,9 +63,11 @@ fn measure(postgres: &Postgres, binaries: &Binaries, id: &str, size: u64) -> Vec
     outbox.sql.execute("alter table outbox_messages alter created_at set default now()");
     insert(EVENTS, "'new'", "md5(n::text)");
     count("Start, and mark 500 rows", &|| drop(outbox.catch_up()));
-    count("Replay 500 rows of a key", &|| drop(outbox.run("replay --key new --yes")));
+    // The table with UUIDs does not record the order of its rows.
+    let replay = if id.starts_with("uuid") { "replay --allow-stale-keys --yes" } else { "replay --yes" };
+    count("Replay 500 rows of a key", &|| drop(outbox.run(&format!("{replay} --key new"))));
     count("Find the 500 rows of the last hour", &|| drop(outbox.run("find --since 1h")));
-    count("Replay the 500 rows of the last hour", &|| drop(outbox.run("replay --since 1h --yes")));
+    count("Replay the 500 rows of the last hour", &|| drop(outbox.run(&format!("{replay} --since 1h"))));
     count("Prune with nothing due", &|| drop(outbox.run("prune --older-than 100d --yes")));
     insert(size / 10, "n", "null");
     outbox.catch_up();

@@ -154,6 +154,19 @@ SELECT id::regclass::text FROM unnest($1::oid[]) id WHERE has_table_privilege(id
 (CASE WHEN is_json THEN regexp_replace(document,
     E'(\\\\\\\\|\\\\ud[89ab]..\\\\ud[c-f]..)|\\\\u(0000|d[89a-f]..)', E'\\1', 'gi')::json END)
 
+-- name: shallow
+-- An expression: the text `document`, in which the arrays and objects below the 100th level are empty if it has very many
+-- of them. The JSON parser of Postgres fails the whole statement if a document is too deep for its stack.
+(SELECT CASE WHEN octet_length(whole) <= 4000 THEN whole
+             WHEN octet_length(whole) - octet_length(replace(replace(whole, '[', ''), '{', '')) <= 4000 THEN whole
+             ELSE (SELECT string_agg(token, '' ORDER BY number)
+                   FROM (SELECT part[1], number,
+                                sum((part[1] IN ('[', '{'))::int - (part[1] IN (']', '}'))::int) OVER (ORDER BY number)
+                         FROM regexp_matches(whole, $re$(?:"(?:[^"\\]|\\.)*"|[^][{}"])+|.$re$, 'g')
+                              WITH ORDINALITY parts (part, number)) tokens (token, number, depth)
+                   WHERE depth - (token IN ('[', '{'))::int <= 100) END COLLATE "default"
+ FROM (SELECT document COLLATE "C" OFFSET 0) walpost_text (whole))
+
 -- name: is_json
 -- The predicate `document IS JSON` for Postgres 14 and 15. It empties every valid string, and then replaces the innermost
 -- valid arrays and objects with a number until nothing changes. A single value must remain.

@@ -33,6 +33,9 @@ SELECT outcome, (extract(epoch FROM recorded_at) * 1000)::int8 FROM walpost.unse
 WHERE outbox = $1::text AND rtrim(message_id) = $2::text ORDER BY id DESC LIMIT 1
 
 -- name: time
--- Returns the moment $2 seconds before the time $1, as text and in milliseconds since 1970.
-SELECT to_json(moment) #>> '{}', extract(epoch FROM moment)::float8 * 1000
-FROM (SELECT $1::text::timestamptz - make_interval(secs => $2::float8)) given (moment)
+SELECT to_json(now()) #>> '{}'
+
+-- name: found_values
+-- The positions in the array `named` of the values that the selected rows have.
+SELECT number FROM unnest(named) WITH ORDINALITY given (value, number)
+WHERE value IN (SELECT unnest(ARRAY(SELECT DISTINCT row_value FROM outbox_messages WHERE is_selected)))

@@ -106,4 +106,4 @@ SELECT coalesce(extract(epoch FROM now() - least(
 -- $1 outbox, $2 whether the definitions are kept.
 WITH receipts AS (DELETE FROM walpost.receipts WHERE outbox = $1::text),
      unsent AS (DELETE FROM walpost.unsent_messages WHERE outbox = $1::text)
-DELETE FROM walpost.definitions WHERE outbox = $1::text AND NOT $2::bool
+DELETE FROM walpost.definitions WHERE outbox IN ($1::text, '.pruning ' || $1::text) AND NOT $2::bool

@@ -82,7 +82,7 @@ pub enum Command {
     /// The command looks for the events in the table, among the parked messages and in Kafka. It reports an event as
     /// published only if it has read its record, so it also works after the row has been deleted. It changes nothing.
     ///
-    /// It exits with code 1 if there is no such event, and with code 75 if it found none but could not search everything.
+    /// It exits with code 1 if there is no event for a given value, or with code 75 if its search was also incomplete.
     Find(find::FindArgs),
     /// Print the records of new rows without publishing them
     ///
@@ -126,12 +126,13 @@ pub enum Command {
     Parked(parked::ParkedCommand),
     /// Publish selected rows again
     ///
-    /// The command reads the rows from the table, and publishes them in approximate commit order, with their message
+    /// The command reads the rows from the table, and publishes them in the order of their inserts, with their message
     /// ids and the header `origin: replay`. The relay can keep running. Consumers that deduplicate by message id process
     /// only the events that they have missed.
     ///
-    /// The command also publishes all later rows with the same keys, so that each key ends with its newest event. With
-    /// --to, it publishes only the selected rows.
+    /// The command also publishes all later rows with the same keys, so that each key ends with its newest event. If it
+    /// cannot ensure that, it exits with code 100 before it sends anything. With --to, it publishes only the selected
+    /// rows. It exits with code 1 if a part of the selection is not in the table.
     Replay(replay::ReplayArgs),
     /// Delete old rows that have been published
     ///

@@ -5,7 +5,7 @@
 use std::io::Write as _;
 
 use super::console::warn;
-use super::selection::{OPTIONS, SelectionArgs};
+use super::selection::{OPTIONS, SelectionArgs, show_period};
 use super::{Console, relay_settings};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -57,6 +57,7 @@ impl FindArgs {
         let consequence = "the command may look in the wrong place";
         let outbox = relay_settings::follow(&session, settings, consequence, self.json, console).await?;
         let mut criteria = self.selection.criteria(&session).await?;
+        show_period(&criteria, true, console)?;
         // A key or a message id also finds deleted rows. The event type is then compared afterwards.
         if criteria.keys.is_empty() && criteria.message_ids.is_empty() {
             criteria.event_type.clone_from(&self.event_type);
@@ -68,7 +69,9 @@ impl FindArgs {
             topics::search(&outbox, &args, &mut found);
             found
         });
-        let database::Findings { mut events, mut doubts, relay, .. } = search.await.expect("a panic ends the process");
+        let mut found = search.await.expect("a panic ends the process");
+        found.note_events();
+        let database::Findings { mut events, mut doubts, relay, missing, .. } = found;
         event::sort(&mut events);
         if events.len() > EVENTS_MAX {
             doubts.insert(format!(
@@ -89,7 +92,10 @@ impl FindArgs {
             self.other_readings().iter().for_each(|hint| warn(hint));
         }
         match (events.is_empty(), doubts.is_empty()) {
-            (false, _) => Ok(()),
+            (false, true) => missing.finish("event", "check the values"),
+            (false, false) => missing
+                .finish("event", "the search was incomplete, as the warnings say")
+                .map_err(|failure| failure.with_kind(FailureKind::Temporary)),
             (true, true) => Err(Failure::new(
                 FailureKind::CheckFailed,
                 "there is no such event in the table, among the parked messages or in the outbox's topics",

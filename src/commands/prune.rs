@@ -6,23 +6,24 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::catalog;
 use crate::commands::progress::bar;
-use crate::commands::selection::{SelectionArgs, TableFailures, ZoneWarning, plan_scan};
+use crate::commands::selection::{Missing, SelectionArgs, TableFailures, ZoneWarning, plan_scan, show_period};
 use crate::commands::{Console, relay_settings};
 use crate::config::{Outbox, Settings, Table, TableState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::operations::outbox;
-use crate::postgres::{Connector, SqlSession};
+use crate::postgres::{Connector, SqlSession, query};
+use crate::store::pruning;
 use crate::stored_state::Schema;
 use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::creation_time::Readings;
-use crate::table::criteria::{RowCriteria, TimeBound};
+use crate::table::criteria::{RowCriteria, RowIds};
 use crate::table::days;
 use crate::table::evidence::HorizonEvidence;
 use crate::table::last_row::{self, LastRowWatch};
 use crate::table::receipts::ReceiptScan;
 use crate::table::ring::Ring;
+use crate::table::scans::ScanKind;
 use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
 
@@ -74,9 +75,8 @@ impl PruneArgs {
         }
         // The age is part of the cleanup's mode.
         let criteria = SelectionArgs { older_than: None, ..self.selection.clone() }.criteria(session).await?;
-        let now_ms = catalog::clock_ahead_ms(session).await? + jiff::Timestamp::now().as_millisecond();
-        let age_of = |until: &TimeBound| Duration::from_millis(now_ms.saturating_sub(until.ms).max(0).unsigned_abs());
-        let age = self.selection.older_than.or(criteria.until.as_ref().map(age_of));
+        show_period(&criteria, self.json, console)?;
+        let age = self.selection.older_than.or(criteria.until.as_ref().map(|until| until.age));
         // A short age must not reach a table whose settings keep its rows, unless the user names that table.
         let tables = match &criteria.ids {
             _ if has_age => self.selection.main_tables(outbox, "an age on the command line")?,
@@ -88,15 +88,26 @@ impl PruneArgs {
             return Err(no_age());
         }
         let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
+        // A type or a range of ids may well have no rows when a periodic job prunes it.
+        let named = RowCriteria {
+            ids: criteria.ids.clone().filter(|ids| matches!(ids, RowIds::One(_))),
+            aggregate_type: None,
+            ..criteria.clone()
+        };
+        let mut missing = Missing::all_of(&named);
         for (table, older_than) in ages {
             let pruning = async {
                 let cleaner = outbox::cleaner(session, table, CleanupMode::Delete { older_than }).await?;
                 zone_warning.check(session, &cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both).await?;
+                if names_rows(&named) {
+                    note_rows(session, &cleaner, &criteria, &mut missing).await?;
+                }
                 self.prune(session, table, cleaner, older_than, &criteria, console).await
             };
             failures.tolerate(table, pruning.await)?;
         }
-        failures.finish()
+        failures.finish()?;
+        missing.finish("row", "check the values; `walpost find` also finds events whose rows were deleted")
     }
 
     async fn prune(
@@ -141,7 +152,13 @@ impl PruneArgs {
                 return Ok(writeln!(console, "nothing was deleted")?);
             }
         }
-        expect_deletion(session, table, cleaner, older_than).await;
+        // Keys that lose all of their old rows leave nothing that a replay could mistake for their newest event.
+        let is_by_key = !criteria.keys.is_empty() && is_by_age(&RowCriteria { keys: Vec::new(), ..criteria.clone() });
+        if is_by_key && cleaner.count(session, evidence).await?.without_evidence() == 0 {
+            expect_last_rows_to_go(session, table, cleaner, older_than).await;
+        } else {
+            expect_deletion(session, table, cleaner, older_than).await;
+        }
         let deleted = self.delete_rows(session, cleaner, evidence, expected).await?;
         let kept = cleaner.count(session, evidence).await?;
         if self.json {
@@ -227,12 +244,34 @@ fn is_by_age(criteria: &RowCriteria) -> bool {
     *criteria == RowCriteria { until: criteria.until.clone(), ..RowCriteria::default() }
 }
 
+fn names_rows(criteria: &RowCriteria) -> bool {
+    criteria.ids.is_some() || !criteria.keys.is_empty() || !criteria.message_ids.is_empty()
+}
+
+/// Looks for the named rows before they are deleted, whether or not they are due.
+async fn note_rows(session: &SqlSession, cleaner: &Cleaner, criteria: &RowCriteria, missing: &mut Missing) -> Fallible {
+    let (facts, mapping) = (&cleaner.outbox.table, &cleaner.outbox.mapping);
+    let (name, condition) = (facts.sql(), criteria.values_sql(facts, mapping)?);
+    if query::read(session, &name).one(&format!("SELECT count(*) > 0 FROM {name} WHERE {condition}"), &[]).await? {
+        missing.note_rows(session, (facts, mapping), criteria, &condition, ScanKind::Cheap).await?;
+    }
+    Ok(())
+}
+
 fn no_age() -> Failure {
     Failure::new(FailureKind::Usage, "no age is specified", "pass --older-than 7d, or set prune.older_than")
 }
 
-/// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.
+/// Notes the age from which this command deletes rows, for a later replay and for a recovery.
 async fn expect_deletion(session: &SqlSession, table: &Table, cleaner: &Cleaner, older_than: Duration) {
+    if let Err(error) = pruning::note_command(session, table, &cleaner.outbox.table, older_than).await {
+        tracing::warn!("a later replay will not know that this command has deleted rows: {error}");
+    }
+    expect_last_rows_to_go(session, table, cleaner, older_than).await;
+}
+
+/// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.
+async fn expect_last_rows_to_go(session: &SqlSession, table: &Table, cleaner: &Cleaner, older_than: Duration) {
     for publication in &cleaner.outbox.publications {
         let mut last_row = LastRowWatch::new(table, &cleaner.outbox.table);
         (last_row.slot, last_row.deletes_after) = (publication.slot.clone(), Some(older_than));

@@ -1,8 +1,9 @@
-//! `walpost replay` publishes selected rows again, in approximate commit order and with the header `origin: replay`.
+//! `walpost replay` publishes selected rows again, in the order of their inserts and with the header `origin: replay`.
 //!
-//! Rows go to their own topics together with all later rows that have the same keys. The command holds no slot, so a
-//! relay may publish newer events meanwhile, which `rounds` then sends once more. The command succeeds only if each key
-//! ends with its newest event. A replay to another topic sends only the selected rows, and ignores the relay.
+//! Rows go to their own topics together with all later rows that have the same keys. `verdict` decides before the first
+//! record whether each key will then end with its newest event. The command holds no slot, so a relay may publish newer
+//! events meanwhile, which `rounds` then sends once more. A replay to another topic sends only the selected rows, and
+//! ignores the relay.
 
 use std::io::Write;
 
@@ -11,8 +12,8 @@ use serde_json::json;
 use crate::commands::Console;
 use crate::commands::console::warn;
 use crate::commands::relay_settings::{self, NO_EVIDENCE};
-use crate::commands::selection::{OPTIONS, SelectionArgs};
-use crate::config::{AfterPublish, Settings};
+use crate::commands::selection::{OPTIONS, SelectionArgs, show_period};
+use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::check_topic_name;
 use crate::operations::{connect, copies, outbox};
@@ -24,11 +25,14 @@ use crate::table::replay::SkippedRowCounts;
 use crate::units::counted;
 
 mod publishing;
+mod records;
 mod relays;
 mod rounds;
 mod tables;
+mod verdict;
 
 use publishing::RowSender;
+use records::RecordCheck;
 use relays::Relays;
 use rounds::{Outcome, Replay};
 use tables::{ChosenRows, TableToReplay};
@@ -47,13 +51,16 @@ pub struct ReplayArgs {
     /// Publish only the selected rows, and send them all to this topic
     #[arg(long, value_name = "TOPIC")]
     pub to: Option<String>,
+    /// Publish the rows even if their keys may then end with an old event
+    #[arg(long, conflicts_with = "to")]
+    pub allow_stale_keys: bool,
     /// Maximum number of rows to publish per second
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: Option<u32>,
     /// Resume an interrupted replay at the position that it has printed
     #[arg(long, value_name = "ID")]
     pub after: Option<String>,
-    /// Count the rows without publishing them
+    /// Count and check the rows without publishing them
     #[arg(long)]
     pub dry_run: bool,
     /// Do not ask for confirmation
@@ -80,7 +87,7 @@ impl ReplayArgs {
 }
 
 async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> Fallible {
-    let shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
+    let mut shutdown = Shutdown::on_signals().map_err(Failure::signals)?;
     let (connector, session) = connect::postgres(settings, APPLICATION_NAME).await?;
     Schema::read(&session).await?.require_usable()?;
     let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, args.json, out).await?;
@@ -89,80 +96,64 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
         copies::require_original(&session, outbox).await?;
     }
     let criteria = args.selection.criteria(&session).await?;
+    show_period(&criteria, args.json, out)?;
     // This precedes the selection, so that it notices every relay that may publish a newer row.
     let relays = if args.to.is_none() { Some(Relays::watch(&session, outbox).await?) } else { None };
-    let chosen = ChosenRows::read(&session, outbox, args, criteria).await?;
-    if chosen.tables.is_empty() {
-        return chosen.failures.finish();
-    }
-    let would_refuse = match &relays {
-        Some(relays) => check_own_topics(args, relays, &chosen).await?,
-        None => false,
+    let judging = async {
+        let chosen = ChosenRows::read(&session, outbox, args, criteria, relays.as_ref()).await?;
+        let records = RecordCheck::new(&connector, &session, outbox, args.to.as_deref());
+        let refusal = verdict::refusal(args, &chosen, relays.as_ref(), records).await?;
+        Fallible::Ok((chosen, refusal))
     };
+    let (chosen, refusal) = tokio::select! {
+        () = shutdown.asked() => Err(Failure::new(FailureKind::Temporary, "interrupted; nothing was published", "")),
+        judged = judging => judged,
+    }?;
+    if chosen.tables.is_empty() {
+        return chosen.finish(None);
+    }
+    if let Some(refusal) = refusal {
+        if args.dry_run {
+            preview(args, &chosen, true, out)?;
+        }
+        return chosen.finish(Some(refusal.context("the replay is refused, and nothing was published")));
+    }
     let needs_preview = args.dry_run || !args.yes;
-    if needs_preview && !preview(args, &chosen, would_refuse, out)? {
-        return chosen.failures.finish();
+    if needs_preview && !preview(args, &chosen, false, out)? {
+        return chosen.finish(None);
     }
     if chosen.count() == 0 {
         warn("the table has no row to replay for this selection; `walpost find` shows what is in Kafka");
     }
-    let sender = RowSender::connect(&connector, &session, outbox, args.to.as_deref()).await?;
+    let sender = RowSender::connect(&connector, &session, outbox, args).await?;
     let outcome = Replay::new(&session, &chosen, sender, relays.as_ref(), args.rate).run(shutdown).await?;
     print_result(args, chosen.left_out(), &outcome, out)?;
-    let Some(failure) = outcome.failure() else { return chosen.failures.finish() };
-    if let Err(of_table) = chosen.failures.finish() {
-        warn(&of_table.to_string());
-    }
-    Err(failure)
-}
-
-/// Reports the obstacles to a replay to the rows' own topics, before the user is asked. A dry run only warns, and
-/// the result is then true.
-async fn check_own_topics(args: &ReplayArgs, relays: &Relays<'_>, chosen: &ChosenRows) -> Fallible<bool> {
-    if chosen.tables.iter().any(|part| part.table.own.after_publish == AfterPublish::Delete) {
-        warn(
-            "with after_publish = \"delete\", the table lacks the later events of a key, so the key may end with an old \
-             event",
-        );
-    }
-    let mut obstacle = relays.unusable_slot();
-    for part in &chosen.tables {
-        if obstacle.is_none() {
-            obstacle = relays.parked(part, &part.rows).await?;
-        }
-    }
-    let Some(obstacle) = obstacle else { return Ok(false) };
-    if !args.dry_run {
-        return Err(obstacle);
-    }
-    warn(&format!("without --dry-run, this command would refuse to run, because {obstacle}"));
-    Ok(true)
+    chosen.finish(outcome.failure())
 }
 
 /// Prints the numbers of rows, and returns whether the user has agreed to publish them.
-fn preview(args: &ReplayArgs, chosen: &ChosenRows, would_refuse: bool, out: &mut Console<'_>) -> Fallible<bool> {
+fn preview(args: &ReplayArgs, chosen: &ChosenRows, is_refused: bool, out: &mut Console<'_>) -> Fallible<bool> {
     let is_done = args.dry_run || chosen.count() == 0;
     if is_done && args.json {
-        let report = json!({ "published": 0, "would_publish": chosen.count(), "left_out": chosen.left_out() });
-        writeln!(out, "{report:#}")?;
+        let rows = if is_refused { 0 } else { chosen.count() };
+        writeln!(out, "{:#}", json!({ "published": 0, "would_publish": rows, "left_out": chosen.left_out() }))?;
         return Ok(false);
     }
     let with = if args.to.is_none() { ", including all later rows with the same keys" } else { "" };
     out.dialog(args.json, |out| {
         for (index, TableToReplay { table, outbox, rows, .. }) in chosen.tables.iter().enumerate() {
-            if index == 0 || rows.count() > 0 || !table.is_pattern_match() {
-                writeln!(out, "{} of {}{with}", counted(rows.count(), "row"), printable::line(&outbox.table.sql()))?;
+            let count = rows.summary.rows;
+            if index == 0 || count > 0 || !table.is_pattern_match() {
+                writeln!(out, "{} of {}{with}", counted(count, "row"), printable::line(&outbox.table.sql()))?;
             }
         }
         // A replay that is refused skips no rows.
-        if would_refuse {
-            writeln!(out, "  a real run would refuse, and publish no row at all; the warning says why")?;
-        } else {
+        if !is_refused {
             print_left_out(chosen.left_out(), &RowCounts::default(), 0, out)?;
         }
         if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
     })?;
-    if is_done {
+    if is_done && !is_refused {
         writeln!(out, "this command has published nothing; `walpost find` shows what is in Kafka")?;
     }
     Ok(!is_done)

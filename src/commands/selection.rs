@@ -1,18 +1,27 @@
 //! The options with which `find`, `replay` and `prune` select tables and rows.
 
+use std::io::Write as _;
 use std::time::Duration;
 
+use jiff::Timestamp;
+
+use super::Console;
 use super::console::warn;
 use crate::catalog::TableFacts;
 use crate::config::{self, Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::names::shell_word;
-use crate::postgres::{Client, query};
+use crate::postgres::Client;
 use crate::store::table_list::some_of;
 use crate::table::creation_time::{self, Readings};
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds, TimeBound};
 use crate::table::scans::{self, ScanKind};
+
+mod missing;
+mod time;
+
+pub(super) use missing::Missing;
 
 /// The options, for use in a remedy.
 pub(super) const OPTIONS: &str = "--key, --message-id, --id, --type, --since or --until";
@@ -64,8 +73,8 @@ impl SelectionArgs {
     pub(super) async fn criteria(&self, client: &Client) -> Fallible<RowCriteria> {
         let SelectionArgs { keys, message_ids, ids, aggregate_type, since, until, older_than, .. } = self.clone();
         let until = until.or(older_than.map(|age| format!("{}ms", age.as_millis())));
-        let since = bound(client, "--since", since).await?;
-        let until = bound(client, "--until", until).await?;
+        let now = TimeBound::server_time(client).await?;
+        let (since, until) = (bound("--since", since, now)?, bound("--until", until, now)?);
         if since.as_ref().zip(until.as_ref()).is_some_and(|(since, until)| since.ms > until.ms) {
             return Err(Failure::new(FailureKind::Usage, "--since is not before --until", "exchange the two values"));
         }
@@ -93,23 +102,27 @@ impl SelectionArgs {
     }
 }
 
-async fn bound(client: &Client, option: &str, text: Option<String>) -> Fallible<Option<TimeBound>> {
+fn bound(option: &str, text: Option<String>, now: Timestamp) -> Fallible<Option<TimeBound>> {
     let Some(text) = text else { return Ok(None) };
-    let is_compact_date = text.len() == "20261201".len() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let (time, age) = match config::duration(&text) {
-        Ok(age) if !is_compact_date => ("now", age),
-        _ => (text.as_str(), Duration::ZERO),
-    };
-    let params: query::Params<'_> = &[&time, &age.as_secs_f64()];
-    match query::read(client, "the time").one::<(String, f64)>(statement!(find, time), params).await {
-        Ok((text, ms)) => Ok(Some(TimeBound { text, ms: ms as i64 })),
-        Err(error) if error.sqlstate().is_some_and(|code| code.starts_with("22")) => Err(Failure::new(
+    let Some(time) = time::parse(&text, now) else {
+        return Err(Failure::new(
             FailureKind::Usage,
-            format!("{option} {text:?} is not a time"),
-            "write it like 2026-12-01T08:00Z, or like 2h for two hours ago",
-        )),
-        Err(error) => Err(error.into()),
-    }
+            format!("{option} {text:?} is neither an age nor a time in the format of ISO 8601"),
+            "write it like 2026-12-01T08:00Z or 2026-12-01T10:00+02:00, or like 2h for two hours ago",
+        ));
+    };
+    Ok(Some(TimeBound::at(time, now)))
+}
+
+/// Prints how `--since` and `--until` were understood. If standard output is reserved, this goes to standard error.
+pub(super) fn show_period(criteria: &RowCriteria, is_output_reserved: bool, console: &mut Console<'_>) -> Fallible {
+    let period = match (&criteria.since, &criteria.until) {
+        (Some(since), Some(until)) => format!("from {since} until {until}"),
+        (Some(since), None) => format!("since {since}"),
+        (None, Some(until)) => format!("before {until}"),
+        (None, None) => return Ok(()),
+    };
+    Ok(console.dialog(is_output_reserved, |console| writeln!(console, "selecting the rows created {period}"))?)
 }
 
 /// Determines how the rows of a condition are found, and warns if Postgres must read all of a large table.

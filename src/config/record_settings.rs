@@ -87,7 +87,7 @@ pub struct SettingsComparison {
     pub differences: Vec<SettingDifference>,
     /// The keys that an earlier release was given but did not store, and that this process lacks.
     pub unknown: Vec<String>,
-    /// The names and patterns whose tables the relay prunes. Its ages are not stored, and apply to no command.
+    /// The names and patterns whose tables the relay prunes. Its ages apply to no command.
     pub pruned: Vec<String>,
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod client;
 pub(crate) mod commands;
 mod creation;
+pub(crate) mod limits;
 pub(super) mod metadata_worker;
 mod missing_topics;
 pub(super) mod replicas;

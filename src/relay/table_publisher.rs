@@ -386,6 +386,7 @@ impl<'a> TablePublisher<'a> {
         };
         tally.note_creation(message.created_at.as_deref());
         let mut routed = router.route_from_table(&message, row, self.origin);
+        tally.excluded += u64::from(matches!(routed, Ok(PublishOrSkip::Skip(_))));
         if let Ok(PublishOrSkip::Publish(record)) = &mut routed {
             if let Some(to) = &self.to {
                 // In its own topic, the record would follow newer records with the same key.

@@ -1,8 +1,11 @@
-//! The reserved values in `walpost.table_lists` and `walpost.first_rows`.
+//! The reserved values in `walpost.table_lists`, `walpost.definitions` and `walpost.first_rows`.
 
 /// In `table_lists.outbox`, this prefix and an OID stand for a table that walpost has created, and whose first rows are
 /// unpublished. No slot's name begins with it.
 pub const NEW_TABLE: &str = ".new table ";
+
+/// In `definitions.outbox`, this prefix and the name of an outbox stand for what walpost deletes from its tables.
+pub const PRUNING: &str = ".pruning ";
 
 /// In `table_lists.watches`, the prefix of the key for an entry that only `setup` or a standby knows so far. No table's
 /// name begins with it.

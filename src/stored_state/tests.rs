@@ -8,7 +8,7 @@ use super::holder::{self, CheckpointHolder, HoldingCommand};
 use super::notes::Note;
 use super::parked::{self, CLOSED_GAP, DEFERRED_END, GAP_START, OPEN_GAP, TABLE_TOPIC};
 use super::released;
-use super::tables::{LISTED, NEW_TABLE, UNLISTED};
+use super::tables::{LISTED, NEW_TABLE, PRUNING, UNLISTED};
 use crate::catalog::history::auto_recovery::{RecoveryCause, RecoveryNote};
 
 fn texts(kind: &str) -> Vec<&'static str> {
@@ -93,6 +93,7 @@ fn the_statements_spell_the_encodings_as_this_module_does() {
         (statement!(new_tables, read), format!("starts_with(outbox, '{NEW_TABLE}')")),
         (statement!(new_tables, add_slot), format!("outbox = '{NEW_TABLE}' ||")),
         (statement!(new_tables, forget), format!("outbox = '{NEW_TABLE}' ||")),
+        (statement!(receipts, forget), format!("'{PRUNING}' ||")),
         (statement!(owner, change), format!("NOT LIKE '%{CHANGED}'")),
         (statement!(checkpoint, request_recovery), format!("'[{cause}, 0]'")),
     ] {

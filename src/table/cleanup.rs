@@ -166,6 +166,9 @@ impl Cleaner {
             (CleanupMode::Delete { older_than }, _, created_at) => {
                 let limit = format!("now() - interval '{} seconds'", older_than.as_secs());
                 let is_old = created_at.as_ref().and(creation_time::is_before(table, mapping, &limit, Readings::Both));
+                if let Some(problem) = creation_time::wrong_type(table, mapping) {
+                    return Err(CleanupUnsupported(problem));
+                }
                 let Some(is_old) = is_old else {
                     let reason = format!("{name} has no column with a row's creation time");
                     return unsupported(reason, "set columns.created_at");

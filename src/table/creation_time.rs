@@ -5,10 +5,14 @@
 
 use super::evidence::created_at;
 use crate::catalog::{ColumnFacts, TableFacts};
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::quote_ident;
 use crate::pgoutput::oid::{DATE, INTEGERS, TIMESTAMP};
 use crate::postgres::{Client, DEFAULT_ZONE, QueryError, query};
+
+/// The OIDs of `real`, `double precision` and `numeric`.
+const FRACTIONS: [u32; 3] = [700, 701, 1700];
 
 /// Says under which readings of its time a row must meet a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +30,24 @@ fn column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnFact
 /// Returns the quoted column of the creation time, if it has no zone.
 fn without_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     column(table, mapping).filter(|it| matches!(it.value_type_oid, DATE | TIMESTAMP)).map(|it| quote_ident(&it.name))
+}
+
+/// Explains why the column of the creation time cannot be used, if it has the wrong type.
+pub(crate) fn wrong_type(table: &TableFacts, mapping: &Mapping) -> Option<Diagnosis> {
+    let ColumnFacts { name, type_name, .. } = column(table, mapping)?;
+    if created_at(table, mapping).is_some() {
+        return None;
+    }
+    let (name, table) = (quote_ident(name), table.sql());
+    Some(Diagnosis::new(
+        format!(
+            "the creation time {name} of {table} has the type {type_name}, which walpost cannot read as a timestamp"
+        ),
+        format!(
+            "run `ALTER TABLE {table} ADD walpost_created_at timestamptz DEFAULT now()` as the table's owner, set \
+             columns.created_at to walpost_created_at, and run `walpost setup`; the existing rows then count as created at that moment"
+        ),
+    ))
 }
 
 /// Returns an SQL expression for the latest time at which a row can have been created.
@@ -49,7 +71,9 @@ pub(super) fn is_since(table: &TableFacts, mapping: &Mapping, bound: &str, readi
 /// Converts the bound rather than the column, so that an index can be used.
 fn compare(table: &TableFacts, mapping: &Mapping, operator: &str, bound: &str, choice: &str) -> Option<String> {
     let reader = mapping.found(Field::CreatedAt)?;
-    if column(table, mapping).is_some_and(|it| INTEGERS.contains(&it.value_type_oid)) {
+    if column(table, mapping)
+        .is_some_and(|it| INTEGERS.contains(&it.value_type_oid) || FRACTIONS.contains(&it.value_type_oid))
+    {
         return None;
     }
     Some(match without_zone(table, mapping) {

@@ -1,26 +1,54 @@
 //! The criteria by which `find`, `replay` and `prune` select rows, and their SQL.
 
+use std::fmt;
 use std::ops::Range;
+use std::time::Duration;
+
+use jiff::Timestamp;
 
 use super::creation_time::{self, Readings};
+use super::scans::ScanKind;
 use crate::catalog::TableFacts;
+use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::quote_literal;
 use crate::pgoutput::oid::INTEGERS;
+use crate::postgres::query::{self, ParsedText};
+use crate::postgres::{Client, QueryError};
+use crate::sql::fill;
 use crate::store::interval::integer_id;
 
 const UUID_OID: u32 = 2950;
 
-/// A point in time, as Postgres prints it and in milliseconds since 1970.
+/// A point in time, in ISO 8601 and in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TimeBound {
     pub text: String,
     pub ms: i64,
+    /// How long ago it was when the command began. It is zero for a time in the future.
+    pub age: Duration,
 }
 
 impl TimeBound {
-    fn sql(&self) -> String {
+    pub(crate) fn at(time: Timestamp, now: Timestamp) -> TimeBound {
+        let age = now.duration_since(time).try_into().unwrap_or_default();
+        TimeBound { text: time.to_string(), ms: time.as_millisecond(), age }
+    }
+
+    /// Reads the clock that has given the rows their creation times.
+    pub(crate) async fn server_time(client: &Client) -> Result<Timestamp, QueryError> {
+        Ok(query::read(client, "the time").one::<ParsedText<Timestamp>>(statement!(find, time), &[]).await?.0)
+    }
+
+    pub(super) fn sql(&self) -> String {
         format!("{}::timestamptz", quote_literal(&self.text))
+    }
+}
+
+impl fmt::Display for TimeBound {
+    /// Prints whole seconds in UTC.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.0}", Timestamp::from_millisecond(self.ms).unwrap_or_default())
     }
 }
 
@@ -58,6 +86,8 @@ pub enum CriteriaError {
         name = .field.name()
     )]
     NoColumn { table: String, field: Field },
+    #[error(transparent)]
+    NoTime(Diagnosis),
 }
 
 impl RowCriteria {
@@ -90,10 +120,10 @@ impl RowCriteria {
         let since = self.since.iter().map(|bound| creation_time::is_since(table, mapping, &bound.sql(), readings));
         let until = self.until.iter().map(|bound| creation_time::is_before(table, mapping, &bound.sql(), readings));
         let terms: Option<Vec<String>> = since.chain(until).collect();
-        terms
-            .as_deref()
-            .map(all_of)
-            .ok_or_else(|| CriteriaError::NoColumn { table: table.sql(), field: Field::CreatedAt })
+        terms.as_deref().map(all_of).ok_or_else(|| match creation_time::wrong_type(table, mapping) {
+            Some(problem) => CriteriaError::NoTime(problem),
+            None => CriteriaError::NoColumn { table: table.sql(), field: Field::CreatedAt },
+        })
     }
 
     /// Returns the rest of the condition.
@@ -118,7 +148,8 @@ impl RowCriteria {
         }
         for (field, values) in lists.into_iter().filter(|(_, values)| !values.is_empty()) {
             let no_column = || CriteriaError::NoColumn { table: table.sql(), field };
-            terms.push(is_among(table, mapping, field, values).ok_or_else(no_column)?);
+            let (expression, array) = comparison(table, mapping, field, values).ok_or_else(no_column)?;
+            terms.push(format!("{expression} = ANY ({array})"));
         }
         Ok(all_of(&terms))
     }
@@ -128,9 +159,30 @@ fn all_of(terms: &[String]) -> String {
     if terms.is_empty() { "true".to_owned() } else { terms.join(" AND ") }
 }
 
-/// Returns a condition that a field has one of these values, or `None` if SQL cannot compute the field. A column is
-/// compared in its own type, so that an index can be used.
-fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<String> {
+/// Returns those of the `values` that a field has in the rows that meet a condition.
+pub(crate) async fn found<'v>(
+    client: &Client,
+    (table, mapping): (&TableFacts, &Mapping),
+    field: Field,
+    values: &'v [String],
+    condition: &str,
+    scan: ScanKind,
+) -> Result<Vec<&'v String>, QueryError> {
+    if values.is_empty() {
+        return Ok(Vec::new());
+    }
+    let Some((expression, array)) = comparison(table, mapping, field, values) else { return Ok(Vec::new()) };
+    let name = table.sql();
+    let words =
+        [("outbox_messages", &*name), ("is_selected", condition), ("row_value", &expression), ("named", &array)];
+    let statement = fill(statement!(find, found_values), &words);
+    let numbers: Vec<i64> = query::read(client, &name).all_with(scan.settings(), &statement, &[]).await?;
+    Ok(numbers.into_iter().filter_map(|number| values.get(usize::try_from(number - 1).ok()?)).collect())
+}
+
+/// Returns the SQL expressions for a field and for an array of these values, or `None` if SQL cannot compute the field.
+/// A column is compared in its own type, so that an index can be used. A value that is invalid in that type is NULL.
+fn comparison(table: &TableFacts, mapping: &Mapping, field: Field, values: &[String]) -> Option<(String, String)> {
     let is_message_id = field == Field::MessageId;
     let field = if is_message_id && mapping.found(field).is_none() { Field::Id } else { field };
     let reader = mapping.found(field)?;
@@ -150,9 +202,8 @@ fn is_among(table: &TableFacts, mapping: &Mapping, field: Field, values: &[Strin
     let text = |value: &String| {
         if is_binary && !value.starts_with("\\x") { format!("\\x{}", hex::encode(value)) } else { value.clone() }
     };
-    let literals =
-        Vec::from_iter(values.iter().filter(|value| is_valid(value)).map(|value| quote_literal(&text(value))));
-    Some(format!("{expression} = ANY (ARRAY[{}]::{sql_type}[])", literals.join(", ")))
+    let literal = |value: &String| if is_valid(value) { quote_literal(&text(value)) } else { "NULL".to_owned() };
+    Some((expression, format!("ARRAY[{}]::{sql_type}[]", Vec::from_iter(values.iter().map(literal)).join(", "))))
 }
 
 #[cfg(test)]
@@ -170,7 +221,7 @@ mod tests {
     #[test]
     fn criteria_are_quoted_and_must_all_match() {
         let criteria = RowCriteria {
-            since: Some(TimeBound { text: "2026-12-01'".to_owned(), ms: 0 }),
+            since: Some(TimeBound { text: "2026-12-01'".to_owned(), ms: 0, age: Duration::ZERO }),
             keys: vec!["a".to_owned(), "b\\".to_owned()],
             ..RowCriteria::default()
         };

@@ -177,6 +177,17 @@ impl LastRowWatch {
         Ok(query::read(client, &self.table.sql()).all_with(QUICK, &select, &[]).await?.pop())
     }
 
+    /// Returns the value of a quoted column in this slot's own last row as an SQL literal, if it is known.
+    pub(super) async fn literal_of(&self, client: &Client, column: &str) -> Result<Option<String>, QueryError> {
+        let row = serde_json::json!(stored(client, std::slice::from_ref(self)).await?.pop());
+        if let Some((key, value)) = self.integer_key(&row)
+            && key == column
+        {
+            return Ok(Some(value.to_string()));
+        }
+        Ok(self.select::<Option<String>>(client, &row, &format!("quote_literal({column})")).await?.flatten())
+    }
+
     /// Returns whether the table has a row with this key that meets a condition. The table needs a primary key.
     pub(crate) async fn has_row(&self, client: &Client, key: &RowKey, condition: &str) -> Result<bool, QueryError> {
         let row = LastRow { key: hex::encode(key.values()), ..LastRow::default() };

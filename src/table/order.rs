@@ -71,17 +71,28 @@ pub(crate) async fn of_new_rows(
     }
 }
 
-/// The remedy does not rewrite the table.
 fn unknown_order(table: &TableFacts, is_marked: bool) -> Diagnosis {
     let name = table.sql();
     let alternative = if is_marked { "" } else { ", or keep track_commit_timestamp on" };
     Diagnosis::new(
         format!("{name} does not record the order of its inserts, so a recovery can reorder the rows of a key"),
-        format!(
-            "run `ALTER TABLE {name} ADD walpost_order timestamptz, ALTER walpost_order SET DEFAULT \
-             clock_timestamp()` as the table's owner{alternative}"
-        ),
+        format!("{}{alternative}", column_remedy(table)),
     )
+}
+
+/// Says how to add a column that records the order. The statement does not rewrite the table.
+pub(crate) fn column_remedy(table: &TableFacts) -> String {
+    format!(
+        "run `ALTER TABLE {} ADD walpost_order timestamptz, ALTER walpost_order SET DEFAULT clock_timestamp()` as the \
+         table's owner",
+        table.sql()
+    )
+}
+
+/// Returns the quoted column that records the order of the inserts, by which [`of_old_rows`] sorts first.
+pub(crate) fn recorded(mapping: &Mapping, columns: &[StreamedColumn]) -> Option<String> {
+    let counter = id_column(mapping, columns).filter(is_counter).or(columns.iter().find(is_counter));
+    counter.or(columns.iter().find(|column| column.clock)).map(|column| quote_ident(&column.name))
 }
 
 fn is_counter(column: &&StreamedColumn) -> bool {
@@ -122,8 +133,8 @@ pub(crate) async fn of_old_rows(
     };
     let name = table.sql();
     let by_id = quote_ident(&id.name);
-    if let Some(counter) = columns.iter().find(is_counter).filter(|_| !id.sequence) {
-        return Ok(Some(format!("{} NULLS FIRST, {by_id}", quote_ident(&counter.name))));
+    if let Some(recorded) = recorded(mapping, columns).filter(|recorded| *recorded != by_id) {
+        return Ok(Some(format!("{recorded} NULLS FIRST, {by_id}")));
     }
     // The application assigns the ids, perhaps from a block for each of its instances.
     if let Some(time) = created_at(table, mapping).filter(|_| !id.sequence) {

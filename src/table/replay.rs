@@ -1,25 +1,36 @@
-//! Selects the rows that `walpost replay` publishes. A replay needs no evidence, but it leaves out the rows that must
-//! not be sent.
+//! Selects the rows that `walpost replay` publishes, and finds the keys whose newest event the table cannot vouch for.
+//! A replay needs no evidence, but it leaves out the rows that must not be sent.
+//!
+//! Postgres keeps each selection in a cursor, so the command's memory does not depend on the number of rows.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
 
 use super::creation_time::Readings;
 use super::criteria::{CriteriaError, RowCriteria, RowIds};
 use super::evidence::InspectedOutbox;
 use super::order;
-use super::recovery::{self, RowSelection};
+use super::recovery;
 use super::scans::ScanKind;
 use super::unsent::UnsentKind;
-use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{ColumnFacts, TableFacts};
 use crate::message::outbox::{Field, Mapping};
-use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::Relation;
+use crate::names::quote_ident;
 use crate::postgres::Client;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;
-use crate::store::shards::reopened;
+
+mod key_ends;
+mod rows;
+mod summary;
+pub(crate) mod undelivered;
+
+pub use key_ends::KeyEnds;
+pub use rows::{Pages, RowsToReplay, SelectedRow};
+pub use summary::{Doubt, KeyList, SkippedRowCounts, Summary};
+
+/// Up to this many chosen rows, Postgres sorts only the rows of their keys.
+const FEW_ROWS: i64 = 10_000;
 
 /// The reasons why rows cannot be selected for a replay.
 #[derive(Debug, thiserror::Error)]
@@ -32,42 +43,39 @@ pub enum ReplayFilterError {
     Read(#[from] QueryError),
 }
 
-/// The rows that a replay has selected in one table.
+/// How a replay to the rows' own topics treats their keys.
 #[derive(Clone, Debug)]
-pub struct RowsToReplay {
-    /// They are in the order in which they are published.
-    rows: Vec<SelectedRow>,
-    layout: ReplayLayout,
+pub struct KeyRules {
+    /// An SQL expression that is equal for the rows with the same topic and key, and empty for a row without a key.
+    pub key: String,
+    /// Whether `key` omits neither the topic nor the key. Otherwise, several keys count as one.
+    pub is_exact: bool,
+    /// `None` if the user accepts that keys end with old events.
+    pub checks: Option<KeyChecks>,
 }
 
-/// One of the [`RowsToReplay`].
+/// The SQL conditions on a row from which a [`Doubt`] follows.
 #[derive(Clone, Debug)]
-struct SelectedRow {
-    id: String,
-    /// A text that is equal for the rows that have the same topic and key.
-    key: String,
-    left_out: Option<Omission>,
-}
-
-/// The reason why a selected row is not published.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Omission {
-    Parked,
-    Discarded,
-    Filtered,
+pub struct KeyChecks {
+    /// No later row can have been deleted.
+    pub is_recent: String,
+    /// The row is waiting in a slot that no relay reads.
+    pub is_undelivered: String,
 }
 
 /// The SQL that identifies and orders the rows. All selections of one replay share it.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct ReplayLayout {
     /// The ORDER BY list.
     order_by: String,
+    /// The quoted column that records the order of the inserts.
+    recorded_order: Option<String>,
     row_id: String,
     /// The SQL type of `row_id`.
     id_type: String,
     has_integer_ids: bool,
-    /// The expression for [`SelectedRow::key`], if the later rows of a key are selected too.
-    ordering_scope: Option<String>,
+    /// `None` if the rows go to another topic, so that no later rows follow them.
+    rules: Option<KeyRules>,
     /// The condition for the keys that the user has named.
     named_keys: String,
     /// Whether the user has named each chosen row by its id.
@@ -75,132 +83,180 @@ struct ReplayLayout {
     scan: ScanKind,
 }
 
-/// The numbers of selected rows that a replay does not publish.
-#[derive(Clone, Copy, Debug, Default, serde::Serialize)]
-pub struct SkippedRowCounts {
-    pub parked: u64,
-    pub discarded: u64,
-    /// Rows that the publication excludes.
-    pub filtered: u64,
+/// One selection of a replay.
+struct Choice<'a> {
+    /// The SQL condition for the chosen rows, which may refer to `ids` as `$1`.
+    chosen: &'a str,
+    ids: &'a [&'a str],
+    /// If the chosen rows were already sent, this is a transaction id below which their selection has seen every row.
+    sent_at: Option<u64>,
 }
 
-/// Selects the chosen rows. If `ordering_scope` is given, all later rows for which that SQL expression has the same
-/// value are included.
+/// The rows that Postgres must sort, which include the chosen ones and the later ones of their keys.
+struct Reach {
+    /// An SQL condition that an index can serve.
+    in_range: String,
+    /// The keys of the chosen rows, if there are few.
+    keys: Option<Vec<String>>,
+}
+
+/// Selects the chosen rows. With `rules`, all later rows of their keys are included.
 pub async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
-    choice: &RowCriteria,
+    criteria: &RowCriteria,
     scan: ScanKind,
-    ordering_scope: Option<&str>,
+    rules: Option<KeyRules>,
 ) -> Result<RowsToReplay, ReplayFilterError> {
     let InspectedOutbox { table, mapping, .. } = outbox;
     let has_integer_ids = integer_id(table, mapping).is_some();
     let id_column = id_column(table, mapping).ok_or_else(|| ReplayFilterError::NoId(table.sql()))?;
-    let chosen = choice.sql(table, mapping, Readings::Either)?;
-    let named_keys = RowCriteria { keys: choice.keys.clone(), ..RowCriteria::default() }.values_sql(table, mapping)?;
+    let chosen = criteria.sql(table, mapping, Readings::Either)?;
+    let named_keys =
+        RowCriteria { keys: criteria.keys.clone(), ..RowCriteria::default() }.values_sql(table, mapping)?;
     let columns = recovery::columns(client, table.oid).await?;
     let order_by = order::of_old_rows(client, table, mapping, &columns, &named_keys).await?;
-    let layout = ReplayLayout {
+    let layout = Arc::new(ReplayLayout {
         order_by: order_by.unwrap_or_else(|| recovery::BY_AGE.to_owned()),
+        recorded_order: order::recorded(mapping, &columns),
         row_id: quote_ident(&id_column.name),
         id_type: if has_integer_ids { "bigint".to_owned() } else { id_column.type_name.clone() },
         has_integer_ids,
-        ordering_scope: ordering_scope.map(str::to_owned),
+        rules,
         named_keys,
-        names_rows: matches!(choice.ids, Some(RowIds::One(_))) || !choice.message_ids.is_empty(),
+        names_rows: matches!(criteria.ids, Some(RowIds::One(_))) || !criteria.message_ids.is_empty(),
         scan,
-    };
-    let is_concerned = if ordering_scope.is_none() {
-        chosen.clone()
-    } else if !choice.keys.is_empty() && choice.since.is_none() {
-        layout.named_keys.clone()
+    });
+    let choice = Choice { chosen: &chosen, ids: &[], sent_at: None };
+    let reach = if layout.rules.is_none() {
+        Reach { in_range: chosen.clone(), keys: None }
+    } else if !criteria.keys.is_empty() && criteria.since.is_none() {
+        Reach { in_range: "true".to_owned(), keys: None }
     } else {
-        layout.since_first(client, outbox, &chosen, &[]).await?
+        layout.reach(client, outbox, &choice).await?
     };
-    let rows = layout.select(client, outbox, &chosen, &is_concerned, &[]).await?;
-    Ok(RowsToReplay { rows, layout })
+    Ok(layout.select(client, outbox, &choice, reach).await?)
 }
 
 impl ReplayLayout {
-    /// Returns a condition that excludes the rows before the first chosen one, as far as an index can do that.
-    async fn since_first(
-        &self,
-        client: &Client,
-        InspectedOutbox { table, mapping, .. }: &InspectedOutbox,
-        chosen: &str,
-        params: Params<'_>,
-    ) -> Result<String, QueryError> {
-        let ReplayLayout { order_by, row_id, named_keys, .. } = self;
-        let name = table.sql();
-        let first_chosen = async |column: &str| {
-            // Without OFFSET, Postgres would walk the column's index from the oldest row to the first chosen one.
-            let values = format!("(SELECT {column} FROM {name} WHERE {chosen} OFFSET 0) chosen (value)");
-            let first = format!("SELECT quote_nullable((SELECT value FROM {values} ORDER BY value LIMIT 1))");
-            query::read(client, &name).one_with::<String>(self.scan.settings(), &first, params).await
+    fn row_key(&self) -> &str {
+        self.rules.as_ref().map_or("''::text", |rules| &rules.key)
+    }
+
+    fn checks(&self) -> Option<&KeyChecks> {
+        self.rules.as_ref()?.checks.as_ref()
+    }
+
+    /// Returns the quoted column by which the rows before the first chosen one can be excluded.
+    fn range_column(&self, mapping: &Mapping) -> Option<String> {
+        // Without a recorded order, any row of a key may be its newest.
+        if self.checks().is_some() && self.recorded_order.is_none() {
+            return None;
+        }
+        if self.has_integer_ids && self.order_by == self.row_id {
+            return Some(self.row_id.clone());
+        }
+        let time = quote_ident(mapping.column_name(Field::CreatedAt)?);
+        (self.order_by == order::by_time(&time)).then_some(time)
+    }
+
+    async fn reach(&self, client: &Client, outbox: &InspectedOutbox, choice: &Choice<'_>) -> Result<Reach, QueryError> {
+        let (name, column) = (outbox.table.sql(), self.range_column(&outbox.mapping));
+        let (table, params): (_, Params<'_>) = (query::read(client, &name), &[&choice.ids]);
+        let words = [
+            ("outbox_messages", &*name),
+            ("row_position", column.as_deref().unwrap_or("0")),
+            ("row_key", self.row_key()),
+            ("chosen", choice.chosen),
+            ("rows_max", &FEW_ROWS.to_string()),
+        ];
+        let (count, mut first, keys): (i64, String, Vec<String>) =
+            table.one_with(self.scan.settings(), &fill(statement!(replay, few_chosen), &words), params).await?;
+        let keys = (count < FEW_ROWS).then_some(keys);
+        let Some(column) = &column else { return Ok(Reach { in_range: "true".to_owned(), keys }) };
+        if keys.is_none() {
+            let statement = fill(statement!(replay, first_chosen), &words);
+            first = table.one_with(self.scan.settings(), &statement, params).await?;
+        }
+        let in_range = match *column == self.row_id {
+            true => format!("{column} BETWEEN {first} AND (SELECT max({column}) FROM {name})"),
+            false => format!("({column} >= {first} OR {column} IS NULL)"),
         };
-        if self.has_integer_ids && order_by == row_id {
-            let first = first_chosen(row_id).await?;
-            return Ok(format!("{row_id} BETWEEN {first} AND (SELECT max({row_id}) FROM {name}) AND {named_keys}"));
-        }
-        match mapping.column_name(Field::CreatedAt).map(|time| quote_ident(time)) {
-            Some(time) if *order_by == order::by_time(&time) => {
-                Ok(format!("({time} >= {} OR {time} IS NULL) AND {named_keys}", first_chosen(&time).await?))
-            }
-            _ => Ok(named_keys.clone()),
-        }
+        Ok(Reach { in_range, keys })
     }
 
     async fn select(
-        &self,
+        self: &Arc<Self>,
         client: &Client,
         outbox: &InspectedOutbox,
-        chosen: &str,
-        is_concerned: &str,
-        params: Params<'_>,
-    ) -> Result<Vec<SelectedRow>, QueryError> {
-        let name = outbox.table.sql();
-        let mut is_discarded = outbox.is_discarded();
-        if self.names_rows {
-            // A mark hides whether the row of a discarded message was corrected, so the user is trusted.
-            let is_unchanged = outbox.is_unsent(&[UnsentKind::Discarded]);
-            is_discarded = format!("CASE WHEN {chosen} THEN {is_unchanged} ELSE {is_discarded} END");
+        &Choice { chosen, ids, sent_at }: &Choice<'_>,
+        Reach { mut in_range, keys }: Reach,
+    ) -> Result<RowsToReplay, QueryError> {
+        let mut has_chosen_key = self.named_keys.clone();
+        if keys.is_some() {
+            // Without IS TRUE, the planner could join the list in a nested loop.
+            has_chosen_key += &format!(" AND ({}) IS TRUE", is_listed(self.row_key(), "text", "$2"));
         }
+        if let Some(horizon) = sent_at {
+            in_range += &format!(" AND ({} OR {chosen})", recovery::written_since(horizon));
+        }
+        let [is_parked, is_discarded, is_withheld] = self.unsent_conditions(client, outbox, chosen).await?;
+        // The first selection has settled these two questions for its keys.
+        let first_checks = if sent_at.is_none() { self.checks() } else { None };
         let words = [
-            ("is_concerned", is_concerned),
-            ("outbox_messages", &*name),
+            ("in_range", &*in_range),
+            ("has_chosen_key", &has_chosen_key),
+            ("outbox_messages", &outbox.table.sql()),
             ("row_id", &self.row_id),
-            ("row_key", self.ordering_scope.as_deref().unwrap_or("''::text")),
+            ("row_key", self.row_key()),
+            ("row_order", self.recorded_order.as_deref().unwrap_or("NULL::int")),
             ("ordering", &self.order_by),
             ("chosen", chosen),
             ("is_passed", &outbox.passes()),
             ("has_no_receipt", &outbox.has_no_receipt(client).await?),
-            ("is_parked", &outbox.is_unsent(&[UnsentKind::Parked])),
+            ("is_parked", &is_parked),
             ("is_discarded", &is_discarded),
-            ("followed", if self.ordering_scope.is_some() { "true" } else { "false" }),
+            ("is_withheld", &is_withheld),
+            ("is_recent", first_checks.map_or("true", |checks| &checks.is_recent)),
+            ("is_undelivered", first_checks.map_or("false", |checks| &checks.is_undelivered)),
+            ("is_checked", &self.checks().is_some().to_string()),
+            ("is_exact", &self.rules.as_ref().is_none_or(|rules| rules.is_exact).to_string()),
+            ("were_sent", &sent_at.is_some().to_string()),
         ];
         let statement = fill(statement!(replay, replayed_rows), &words);
-        let rows: Vec<(String, String, Option<String>)> =
-            query::read(client, &name).all_with(self.scan.settings(), &statement, params).await?;
-        let omission = |reason: &str| match reason {
-            "parked" => Omission::Parked,
-            "discarded" => Omission::Discarded,
-            _ => Omission::Filtered,
-        };
-        let row = |(id, key, reason): (_, _, Option<String>)| {
-            let left_out = reason.as_deref().map(omission);
-            SelectedRow { id, key, left_out }
-        };
-        Ok(rows.into_iter().map(row).collect())
+        RowsToReplay::declare(client, &outbox.table, self.clone(), &statement, &[&ids, &keys]).await
+    }
+
+    /// Returns the SQL conditions that a row's message is parked, discarded and withheld.
+    async fn unsent_conditions(
+        &self,
+        client: &Client,
+        outbox: &InspectedOutbox,
+        chosen: &str,
+    ) -> Result<[String; 3], QueryError> {
+        use UnsentKind::{Discarded, Parked, Withheld};
+        // Each condition computes a digest of every row.
+        let has_any = outbox.has_unsent(&[Parked, Discarded, Withheld]);
+        if !query::read(client, "the unsent messages").one::<bool>(&has_any, &[]).await? {
+            return Ok(["false"; 3].map(str::to_owned));
+        }
+        let mut is_discarded = outbox.is_discarded();
+        if self.names_rows {
+            // A mark hides whether the row of a discarded message was corrected, so the user is trusted.
+            let is_unchanged = outbox.is_unsent(&[Discarded]);
+            is_discarded = format!("CASE WHEN {chosen} THEN {is_unchanged} ELSE {is_discarded} END");
+        }
+        Ok([outbox.is_unsent(&[Parked]), is_discarded, outbox.is_unsent(&[Withheld])])
     }
 
     /// Returns the condition for the rows whose ids are in `$1`.
     fn has_listed_id(&self) -> String {
-        is_listed(&self.row_id, &self.id_type)
+        is_listed(&self.row_id, &self.id_type, "$1")
     }
 }
 
-fn is_listed(value: &str, sql_type: &str) -> String {
-    fill(statement!(replay, is_listed), &[("row_value", value), ("value_type", sql_type)])
+fn is_listed(value: &str, sql_type: &str, parameter: &str) -> String {
+    fill(statement!(replay, is_listed), &[("row_value", value), ("value_type", sql_type), ("listed_texts", parameter)])
 }
 
 /// Returns the column by which a replay fetches its rows and resumes: an integer id, a primary key of one column, or
@@ -211,137 +267,4 @@ fn id_column<'a>(table: &'a TableFacts, mapping: &Mapping) -> Option<&'a ColumnF
     let key = keys.first().copied().filter(|_| keys.len() == 1);
     let others = [Field::Id, Field::MessageId].into_iter().filter_map(of).find(|column| column.not_null);
     integer_id(table, mapping).and(of(Field::Id)).or(key).or(others)
-}
-
-impl RowsToReplay {
-    fn sendable(&self) -> impl Iterator<Item = &SelectedRow> {
-        self.rows.iter().filter(|row| row.left_out.is_none())
-    }
-
-    /// Returns the ids of the rows that are published.
-    pub fn ids(&self) -> Vec<&str> {
-        self.sendable().map(|row| row.id.as_str()).collect()
-    }
-
-    pub(crate) fn count(&self) -> u64 {
-        self.sendable().count() as u64
-    }
-
-    pub fn left_out(&self) -> SkippedRowCounts {
-        let count = |omission| self.rows.iter().filter(|row| row.left_out == Some(omission)).count() as u64;
-        SkippedRowCounts {
-            parked: count(Omission::Parked),
-            discarded: count(Omission::Discarded),
-            filtered: count(Omission::Filtered),
-        }
-    }
-
-    /// Returns whether no row is published or parked.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.count() == 0 && self.left_out().parked == 0
-    }
-
-    /// Returns the id after which a replay resumes if it has published nothing yet. Only an integer has a predecessor.
-    pub(crate) fn before_first(&self) -> Option<String> {
-        if !self.layout.has_integer_ids {
-            return None;
-        }
-        let first: i64 = self.sendable().next()?.id.parse().ok()?;
-        Some(first.checked_sub(1)?.to_string()).filter(|id| self.sendable().all(|row| row.id != *id))
-    }
-
-    /// Skips the rows up to the one with this id, at which an earlier replay ended. Returns false if that row cannot be
-    /// found.
-    pub(crate) fn resume_after(&mut self, id: &str) -> bool {
-        if let (true, Ok(id)) = (self.layout.order_by == self.layout.row_id, id.parse::<i64>()) {
-            self.rows.retain(|later| later.id.parse().is_ok_and(|later: i64| later > id));
-            return true;
-        }
-        let position = self.rows.iter().position(|row| row.id == id && row.left_out.is_none());
-        position.map(|position| self.rows.drain(..=position)).is_some()
-    }
-
-    /// Selects the rows that now follow the last published row of their key. Also returns the keys whose last row no
-    /// longer exists, and whose later rows are therefore unknown.
-    pub async fn successors(
-        &self,
-        client: &Client,
-        outbox: &InspectedOutbox,
-    ) -> Result<(RowsToReplay, Vec<String>), QueryError> {
-        let layout = self.layout.clone();
-        let id_by_key = HashMap::<&str, &str>::from_iter(self.sendable().map(|row| (&*row.key, &*row.id)));
-        let ids = Vec::from_iter(id_by_key.values().copied());
-        let (chosen, params): (_, Params<'_>) = (layout.has_listed_id(), &[&ids]);
-        let is_concerned = layout.since_first(client, outbox, &chosen, params).await?;
-        let found = layout.select(client, outbox, &chosen, &is_concerned, params).await?;
-        let last_ids = HashSet::<&str>::from_iter(ids.iter().copied());
-        let (last_rows, rows): (Vec<_>, Vec<_>) = found.into_iter().partition(|row| last_ids.contains(&*row.id));
-        let found_ids = HashSet::<&str>::from_iter(last_rows.iter().map(|row| &*row.id));
-        let vanished = id_by_key.iter().filter(|(_, id)| !found_ids.contains(*id)).map(|(key, _)| (*key).to_owned());
-        Ok((RowsToReplay { rows, layout }, vanished.collect()))
-    }
-
-    /// Returns the keys of the rows that are published.
-    pub(crate) fn keys(&self) -> BTreeSet<&str> {
-        self.sendable().map(|row| row.key.as_str()).collect()
-    }
-
-    pub(crate) fn remove_keys(&mut self, keys: &BTreeSet<&str>) {
-        self.rows.retain(|row| !keys.contains(row.key.as_str()));
-    }
-
-    /// Returns those of the `ids` whose rows belong to `slot`, and were written since its `horizon`. If `trusts_marks`,
-    /// marked rows are excluded too, since marking renews a row's transaction id.
-    pub async fn ahead_of(
-        &self,
-        client: &Client,
-        outbox: &InspectedOutbox,
-        ids: &[String],
-        (slot, horizon): (&str, u64),
-        trusts_marks: bool,
-    ) -> Result<Vec<String>, QueryError> {
-        let mut conditions = vec![self.layout.has_listed_id(), recovery::written_since(horizon)];
-        if trusts_marks && let Some(mark) = outbox.mapping.mark() {
-            conditions.push(format!("{} IS NULL", mark.value));
-        }
-        let publication = outbox.publications.iter().find(|it| it.slot == slot).and_then(|it| it.facts.as_ref());
-        conditions.extend(publication.and_then(|it| RowFilter::parse(it.row_filter().map(reopened)).shard));
-        let name = outbox.table.sql();
-        let select = format!("SELECT {}::text FROM {name} WHERE {}", self.layout.row_id, conditions.join(" AND "));
-        query::read(client, &name).all(&select, &[&ids]).await
-    }
-
-    /// Counts the published rows whose messages may be parked now. With `whole_keys`, it counts all rows of their keys,
-    /// which can take a scan of the table.
-    pub async fn count_parked(
-        &self,
-        client: &Client,
-        outbox: &InspectedOutbox,
-        whole_keys: bool,
-    ) -> Result<u64, QueryError> {
-        let (condition, listed) = match &self.layout.ordering_scope {
-            Some(key) if whole_keys => {
-                (format!("{} AND {}", self.layout.named_keys, is_listed(key, "text")), Vec::from_iter(self.keys()))
-            }
-            _ => (self.layout.has_listed_id(), self.ids()),
-        };
-        let (name, is_parked) = (outbox.table.sql(), outbox.may_be_unsent(&[UnsentKind::Parked]));
-        let select = format!("SELECT count(*) FROM {name} WHERE {condition} AND {is_parked}");
-        Ok(query::read(client, &name).one::<i64>(&select, &[&listed]).await?.unsigned_abs())
-    }
-
-    /// Returns the statement that reads some of the rows as the stream would send them.
-    pub(crate) fn select(&self, table: &TableFacts, relation: &Relation, ids: &[&str]) -> String {
-        let listed = ids.iter().map(|id| quote_literal(id)).collect::<Vec<_>>().join(",");
-        let among = format!("{} = ANY (ARRAY[{listed}]::{}[])", self.layout.row_id, self.layout.id_type);
-        let selection = RowSelection {
-            table,
-            columns: &relation.columns,
-            condition: &among,
-            order_by: Some(&self.layout.order_by),
-            mark: None,
-            successors: None,
-        };
-        selection.sql()
-    }
 }

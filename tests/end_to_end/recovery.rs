@@ -12,6 +12,7 @@ mod readable_slot;
 mod deleted_rows;
 mod recover;
 mod replay;
+mod replay_refusals;
 mod slot_snapshot;
 mod row_order;
 pub mod table_gaps;

@@ -5,17 +5,64 @@ use std::time::Duration;
 use walpost::store::receipts::UnsentReason;
 use walpost::table::cleanup::CleanupMode;
 use walpost::table::criteria::{RowCriteria, RowIds};
-use walpost::table::replay;
+use walpost::table::replay::{self, Doubt, KeyChecks, KeyRules, RowsToReplay};
 use walpost::table::scans::ScanKind;
 
 use super::outbox::*;
 
+fn rules(key: &str) -> KeyRules {
+    KeyRules { key: key.to_owned(), is_exact: true, checks: None }
+}
+
+async fn ids(outbox: &TestOutbox, rows: &RowsToReplay) -> String {
+    let (mut pages, mut ids) = (rows.pages(&outbox.client), Vec::new());
+    while let Some(page) = pages.next_page().await.unwrap() {
+        ids.extend(page.into_iter().map(|row| row.id));
+    }
+    ids.join(" ")
+}
+
 /// Returns the ids of the selected rows, and how many parked, discarded and filtered rows are left out.
-async fn select(outbox: &TestOutbox, criteria: &RowCriteria, ordering_scope: Option<&str>) -> (String, [u64; 3]) {
+async fn select(outbox: &TestOutbox, criteria: &RowCriteria, key: Option<&str>) -> (String, [u64; 3]) {
     let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
-    let rows = replay::rows(&outbox.client, &inspected, criteria, ScanKind::Cheap, ordering_scope).await.unwrap();
-    let left_out = rows.left_out();
-    (rows.ids().join(" "), [left_out.parked, left_out.discarded, left_out.filtered])
+    let rows = replay::rows(&outbox.client, &inspected, criteria, ScanKind::Cheap, key.map(rules)).await.unwrap();
+    let left_out = rows.summary.left_out;
+    (ids(outbox, &rows).await, [left_out.parked, left_out.discarded, left_out.filtered])
+}
+
+#[tokio::test]
+async fn a_key_is_in_doubt_if_its_last_row_is_old_or_an_undelivered_row_precedes_the_selection() {
+    let outbox = TestOutbox::new("replay_doubts", DEFAULT_TABLE).await;
+    outbox.add("a1 b1 c1 a2 b2 c2 d1 d2").await;
+    let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
+    let criteria = RowCriteria { ids: Some(RowIds::Range(4, 7)), ..RowCriteria::default() };
+    let checks = KeyChecks { is_recent: "id NOT IN (1, 5, 7)".to_owned(), is_undelivered: "id IN (3, 4)".to_owned() };
+    // If a key stands for several, any of its rows can be the last one.
+    for (is_exact, pruned) in [(true, "b"), (false, "b d")] {
+        let rules = KeyRules { is_exact, checks: Some(checks.clone()), ..rules("aggregate_id") };
+        let rows = replay::rows(&outbox.client, &inspected, &criteria, ScanKind::Cheap, Some(rules)).await.unwrap();
+        let doubts = Vec::from_iter(rows.summary.doubts.iter().map(|(doubt, keys)| (*doubt, keys.first.join(" "))));
+        assert_eq!(doubts, [(Doubt::Pruned, pruned.to_owned()), (Doubt::Overtaking, "c".to_owned())]);
+    }
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
+async fn a_large_selection_is_read_in_pages_and_its_keys_in_portions() {
+    let outbox = TestOutbox::new("replay_pages", DEFAULT_TABLE).await;
+    let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) SELECT 'order', n, 'Placed'";
+    outbox.sql(&format!("{insert} FROM generate_series(1, 12000) n")).await;
+    let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
+    let (client, criteria) = (&outbox.client, RowCriteria::default());
+    let rows = replay::rows(client, &inspected, &criteria, ScanKind::Cheap, Some(rules("aggregate_id"))).await.unwrap();
+    assert_eq!(ids(&outbox, &rows).await, Vec::from_iter((1..=12_000).map(|id| id.to_string())).join(" "));
+    outbox.sql(&format!("{insert} FROM unnest('{{12000, 1, 5001}}'::int[]) n")).await;
+    let mut pages = rows.pages(client);
+    for successor in ["12002", "12003", "12001"] {
+        let ends = pages.next_key_ends(1).await.unwrap();
+        assert_eq!(ids(&outbox, &ends.successors(client, &inspected).await.unwrap()).await, successor);
+    }
+    outbox.clean_up().await;
 }
 
 #[tokio::test]
@@ -62,11 +109,13 @@ async fn the_successors_of_a_selection_are_the_newer_rows_of_its_keys() {
     outbox.add("a1 b1 a2 c1 d1").await;
     let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
     let (client, criteria) = (&outbox.client, RowCriteria { ids: Some(RowIds::Range(1, 4)), ..RowCriteria::default() });
-    let sent = replay::rows(client, &inspected, &criteria, ScanKind::Cheap, Some("aggregate_id")).await.unwrap();
+    let sent = replay::rows(client, &inspected, &criteria, ScanKind::Cheap, Some(rules("aggregate_id"))).await.unwrap();
     outbox.add("a3 d2 c2 a4").await;
     outbox.sql("DELETE FROM outbox_messages WHERE id = 4").await;
-    let (newer, vanished) = sent.successors(client, &inspected).await.unwrap();
-    assert_eq!((newer.ids(), vanished), (vec!["6", "9"], vec!["c".to_owned()]));
+    let ends = sent.pages(client).next_key_ends(usize::MAX).await.unwrap();
+    let newer = ends.successors(client, &inspected).await.unwrap();
+    assert_eq!(ids(&outbox, &newer).await, "6 9");
+    assert_eq!(ends.vanished(client, &inspected).await.unwrap().first, ["c"]);
 
     outbox.park("a1").await;
     assert_eq!(sent.count_parked(client, &inspected, false).await.unwrap(), 1);

@@ -10,7 +10,7 @@ use super::records::Content;
 use crate::catalog::history::ResumeVerdict;
 use crate::catalog::{self, InspectedTable, TableFacts, columns};
 use crate::commands::console::warn;
-use crate::commands::selection::{SelectionArgs, ZoneWarning, plan_scan};
+use crate::commands::selection::{Missing, SelectionArgs, ZoneWarning, plan_scan};
 use crate::config::{AfterPublish, Outbox, Settings, Table, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::Fallible;
@@ -26,10 +26,11 @@ use crate::status::LeaderStatus;
 use crate::store::leader;
 use crate::store::notes::{self, Note};
 use crate::store::parked_overview::ROUTE;
-use crate::table::creation_time::Readings;
+use crate::table::creation_time::{self, Readings};
 use crate::table::criteria::{CriteriaError, RowCriteria, RowIds};
 use crate::table::evidence::created_at;
 use crate::table::find::{self, TableRowFacts};
+use crate::table::pruned_rows::PrunedRows;
 use crate::table::scans::ScanKind;
 
 /// How much earlier than its row a record may appear to be, because clocks differ, and if the time has no zone.
@@ -41,6 +42,7 @@ pub(super) struct Findings {
     pub events: Vec<Event>,
     /// The reasons why there may be more events.
     pub doubts: BTreeSet<String>,
+    pub missing: Missing,
     pub relay: RelayFacts,
     /// The templates of the topics in which the records of deleted rows can be.
     pub templates: BTreeSet<String>,
@@ -68,6 +70,7 @@ pub(super) async fn read(
 ) -> Fallible<Findings> {
     let relay = relay_facts(session, outbox).await?;
     let mut found = Findings {
+        missing: Missing::all_of(&criteria),
         criteria,
         zone_warning: ZoneWarning::default(),
         events: Vec::new(),
@@ -170,7 +173,16 @@ impl Findings {
         if self.criteria.has_period() && created_at(facts, &mapping).is_some() {
             self.zone_warning.check(session, facts, &mapping, Readings::Either).await?;
         } else if self.criteria.has_period() {
-            warn(&format!("the period does not apply to the rows of {name}, because they have no creation time"));
+            let why = creation_time::wrong_type(facts, &mapping).map(|problem| problem.reason);
+            let why = why.as_deref().unwrap_or("they have no creation time");
+            warn(&format!("the period does not apply to the rows of {name}, because {why}"));
+        }
+        if self.criteria.since.is_some()
+            && self.wanted().is_empty()
+            && let Some(pruned) = PrunedRows::read(session, table, facts, &mapping).await?
+            && pruned.cuts_period(&self.criteria)
+        {
+            self.doubts.insert(format!("{pruned}; only --key or --message-id finds their records"));
         }
         let scan = plan_scan(session, facts, &mapping, &self.criteria, &condition).await?;
         // Most of many tables have no such row. With EXISTS, Postgres would expect an early match and use no index.
@@ -183,9 +195,12 @@ impl Findings {
             .column(Field::CreatedAt)
             .and_then(|index| facts.columns.get(index))
             .is_some_and(|it| it.value_type_oid == TIMESTAMPTZ);
-        for (row, known) in
-            find::rows(session, session.server_version(), &outbox, &condition, scan, EVENTS_MAX as i64 + 1).await?
-        {
+        let rows =
+            find::rows(session, session.server_version(), &outbox, &condition, scan, EVENTS_MAX as i64 + 1).await?;
+        if !rows.is_empty() {
+            self.missing.note_rows(session, (facts, &mapping), &self.criteria, &condition, scan).await?;
+        }
+        for (row, known) in rows {
             let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
             let not_before_ms = known.created_ms.filter(|_| table.own.connect.timestamp.is_none()).map(|ms| ms - error);
             let past = 0..jiff::Timestamp::now().as_millisecond();
@@ -282,6 +297,19 @@ impl Findings {
             (Some(RowIds::One(id)), [], []) if self.id_is_message_id => vec![Wanted::MessageId(id.clone())],
             _ => Vec::new(),
         }
+    }
+
+    /// Removes from the missing values those that were found outside of the tables.
+    pub(super) fn note_events(&mut self) {
+        let mut missing = std::mem::take(&mut self.missing);
+        if !self.events.is_empty() {
+            missing.note_match(&self.criteria);
+        }
+        let keys =
+            BTreeSet::from_iter(self.events.iter().flat_map(|it| [it.aggregate_id.as_deref(), it.key.as_deref()]));
+        missing.keys.retain(|key| !keys.contains(&Some(key.as_bytes())));
+        missing.message_ids.retain(|id| !self.has_message(id));
+        self.missing = missing;
     }
 
     pub(super) fn has_message(&self, id: &str) -> bool {

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{APPLICATION_NAME, TableToReplay};
+use super::{APPLICATION_NAME, ReplayArgs, TableToReplay};
 use crate::config::{OnPoison, Outbox, Settings, Table};
-use crate::failure::{Failure, FailureKind, Fallible};
+use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
 use crate::message::router::TableReadingCommand;
 use crate::operations::{connect, shards};
@@ -16,7 +16,7 @@ use crate::relay::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
 use crate::store::checkpoint;
 use crate::store::parked::recognition::ParkedRows;
 use crate::table::reader::TableReader;
-use crate::table::recovery;
+use crate::table::replay::SelectedRow;
 
 const KAFKA_WITHIN: Duration = Duration::from_secs(30);
 
@@ -32,6 +32,9 @@ pub(super) struct RowSender<'a> {
     is_evidence: bool,
     /// The number of rows that no longer existed when they were due.
     pub deleted: u64,
+    /// The number of rows that could not be sent, apart from those for which that was known and does no harm.
+    pub unsendable: u64,
+    allows_stale_keys: bool,
 }
 
 /// A table whose rows can be sent.
@@ -42,17 +45,17 @@ pub(super) struct OpenTable<'a> {
 }
 
 impl<'a> RowSender<'a> {
-    /// If `to` is set, all records go to that topic.
     pub(super) async fn connect(
         connector: &Connector,
         session: &'a SqlSession,
         outbox: &Outbox,
-        to: Option<&str>,
+        args: &ReplayArgs,
     ) -> Fallible<RowSender<'a>> {
+        let (to, allows_stale_keys) = (args.to.as_deref(), args.allow_stale_keys);
         let shards = shards::of(session, &outbox.with_all_shards()).await?;
         let replaying = outbox.with_settings(|settings| {
             settings.read_back = false;
-            // A row that was unsendable before is not in Kafka, and should not stop the replay.
+            // The later rows of its key must follow an unsendable row, so the replay fails only at its end.
             if matches!(settings.on_poison, OnPoison::Park | OnPoison::Stop) {
                 settings.on_poison = OnPoison::Skip;
             }
@@ -69,7 +72,17 @@ impl<'a> RowSender<'a> {
             publisher.parked_rows = ParkedRows::read(session, &slots).await?;
         }
         let reader = TableReader::connect(connector, APPLICATION_NAME).await?;
-        Ok(RowSender { session, outbox: replaying, sink, reader, publisher, is_evidence, deleted: 0 })
+        Ok(RowSender {
+            session,
+            outbox: replaying,
+            sink,
+            reader,
+            publisher,
+            is_evidence,
+            deleted: 0,
+            unsendable: 0,
+            allows_stale_keys,
+        })
     }
 
     /// Returns the table with the settings that apply to a replay.
@@ -80,34 +93,32 @@ impl<'a> RowSender<'a> {
     /// Makes `part` the table whose rows are sent. `table` is the result of [`RowSender::table`].
     pub(super) async fn open<'t>(&mut self, part: &'t TableToReplay, table: &'t Table) -> Fallible<OpenTable<'t>> {
         let (session, facts) = (self.session, &part.outbox.table);
-        // The publications of all shards include the same columns.
-        let Some(publication) = part.outbox.publications.first().and_then(|it| it.facts.as_ref()) else {
-            let reason = format!("there is no publication {}", table.postgres.publication);
-            return Err(Failure::new(FailureKind::Configuration, reason, "run `walpost setup`"));
-        };
-        let columns = recovery::columns(session, facts.oid).await?;
-        let relation = recovery::streamed_relation(facts, &columns, publication, session.server_version());
-        let relation = Arc::new(recovery::with_served_name(relation, table));
+        let relation = part.relation(session).await?;
         let source = ValidatedTable::new(table, facts, &relation)?;
         if self.is_evidence {
-            let policy = ReceiptPolicy::read(session, table, facts, publication.row_filter()).await?;
+            let policy = ReceiptPolicy::read(session, table, facts, part.publication()?.row_filter()).await?;
             self.publisher.keep_receipts(session, table, vec![Arc::new(policy)]);
         }
         Ok(OpenTable { part, relation, source })
     }
 
-    /// Sends the rows with these ids, and returns when Kafka has acknowledged them.
-    pub(super) async fn send(&mut self, table: &mut OpenTable<'_>, ids: &[&str]) -> Fallible {
+    /// Sends these rows, and returns when Kafka has acknowledged them.
+    pub(super) async fn send(&mut self, table: &mut OpenTable<'_>, rows: &[SelectedRow]) -> Fallible {
+        let allows_stale_keys = self.allows_stale_keys;
+        let may_fail = |row: &SelectedRow| row.was_withheld && (allows_stale_keys || !row.replaces_older);
+        let failures = |tally: &RowCounts| tally.skipped - tally.excluded + tally.set_aside;
         let OpenTable { part, relation, source } = table;
-        let reader = &mut self.reader;
-        let read_before = reader.rows_read;
-        reader.begin().await?;
-        // For a cursor, Postgres would walk a whole index on the creation time to avoid sorting.
-        reader.prefer_index(false).await?;
-        reader.open(&part.rows.select(&part.outbox.table, relation, ids), relation.clone()).await?;
-        self.publisher.publish(source, reader, &mut self.sink).await?;
-        self.deleted += (ids.len() as u64).saturating_sub(reader.rows_read - read_before);
-        Ok(reader.end().await?)
+        for rows in rows.chunk_by(|one, next| may_fail(one) == may_fail(next)) {
+            let (read_before, failures_before) = (self.reader.rows_read, failures(&self.publisher.tally));
+            part.open(&mut self.reader, relation, rows).await?;
+            self.publisher.publish(source, &mut self.reader, &mut self.sink).await?;
+            self.reader.end().await?;
+            self.deleted += (rows.len() as u64).saturating_sub(self.reader.rows_read - read_before);
+            if !rows.iter().all(may_fail) {
+                self.unsendable += failures(&self.publisher.tally) - failures_before;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn into_tally(self) -> RowCounts {

@@ -48,6 +48,8 @@ struct SlotProgress {
 pub(super) struct Goal {
     position: Lsn,
     read_at: Instant,
+    /// Whether the rows may follow unselected ones, so that only a relay may send them first.
+    needs_relay: bool,
 }
 
 impl SlotProgress {
@@ -90,15 +92,22 @@ impl<'a> Relays<'a> {
         Some(Failure::new(FailureKind::Configuration, reason, remedy))
     }
 
+    /// Returns the slots for which the replay does not wait, each with its horizon.
+    pub(super) fn idle_slots(&self) -> Vec<(&str, u64)> {
+        let idle = self.at_start.iter().filter(|slot| !slot.is_served);
+        idle.filter_map(|slot| Some((&*slot.slot, slot.horizon?))).collect()
+    }
+
     /// Returns whether a relay may have published anything since [`Relays::watch`].
     pub(super) async fn may_have_published(&self) -> Fallible<bool> {
         Ok(self.at_start.iter().any(|slot| slot.is_served) || self.slots().await? != self.at_start)
     }
 
-    /// Call this after the rows have been selected.
-    pub(super) async fn goal(&self) -> Fallible<Goal> {
+    /// Call this after the rows have been selected. With `needs_relay`, the replay also waits for the successor of a
+    /// relay that was running at its start.
+    pub(super) async fn goal(&self, needs_relay: bool) -> Fallible<Goal> {
         let position = query::read(self.session, "the WAL position").one(statement!(replay, end_of_wal), &[]).await?;
-        Ok(Goal { position, read_at: Instant::now() })
+        Ok(Goal { position, read_at: Instant::now(), needs_relay })
     }
 
     /// Waits until every running relay has passed the rows, so that their first records arrive in commit order. Fails
@@ -121,21 +130,29 @@ impl<'a> Relays<'a> {
     ) -> Fallible {
         let slot = progress.slot.clone();
         let trusts_marks = part.table.own.after_publish == AfterPublish::Mark;
-        let mut ahead = Vec::from_iter(rows.ids().into_iter().map(str::to_owned));
+        let was_served = self.at_start.iter().any(|start| start.slot == slot && start.is_served);
+        let awaits_successor = goal.needs_relay && was_served;
+        let (mut pages, mut ahead) = (rows.pages(self.session), Vec::new());
         let mut is_logged = false;
-        while progress.is_served && progress.confirmed < Some(goal.position) {
+        while (progress.is_served || awaits_successor) && progress.confirmed < Some(goal.position) {
             let began = Instant::now();
+            if ahead.is_empty() {
+                let Some(page) = pages.next_page().await? else { break };
+                ahead = page.into_iter().map(|row| row.id).collect();
+            }
             if let Some(horizon) = progress.horizon {
                 ahead = rows.ahead_of(self.session, &part.outbox, &ahead, (&slot, horizon), trusts_marks).await?;
             }
             if ahead.is_empty() {
-                break;
+                progress = SlotProgress::read(self.session, &slot).await?;
+                continue;
             }
             let rows = counted(ahead.len() as u64, "selected row");
             if goal.read_at.elapsed() >= PATIENCE {
                 let reason = format!("the relay of slot {slot} has not passed {rows} within {} s", PATIENCE.as_secs());
                 let remedy = match progress.confirmed {
-                    Some(_) => "resolve what `walpost status` reports, or stop the relay during the replay",
+                    Some(_) if !progress.is_served => "the relay has stopped, so run this command again",
+                    Some(_) => "resolve what `walpost status` reports, or stop the relay before the replay",
                     None => "wait for the recovery of the slot, or finish it with `walpost recover`",
                 };
                 return Err(Failure::new(FailureKind::Temporary, reason, remedy));
@@ -157,7 +174,7 @@ impl<'a> Relays<'a> {
         if rows.is_empty() {
             return Ok(None);
         }
-        let mut parked = rows.left_out().parked;
+        let mut parked = rows.summary.left_out.parked;
         let slots = shards::with_parked_messages(self.session, &self.outbox).await?;
         let queue = OrderingScope::table(part.outbox.table.oid).topic;
         let queues = query::read(self.session, "walpost.parked_messages");

@@ -3,7 +3,6 @@
 //! A relay can publish a new event of a key before the replay has sent the key's old ones. Each further round therefore
 //! sends the rows that follow those of the previous round, until every key is certain to end with its newest event.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
@@ -15,17 +14,15 @@ use super::{ChosenRows, TableToReplay};
 use crate::commands::progress::bar;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::postgres::SqlSession;
-use crate::printable;
 use crate::relay::shutdown::Shutdown;
 use crate::relay::table_publisher::RowCounts;
 use crate::table::joining;
-use crate::table::replay::RowsToReplay;
+use crate::table::replay::{KeyEnds, KeyList, RowsToReplay};
 use crate::units::counted;
 
-/// The number of rows that are confirmed together. An interrupted replay duplicates at most this many.
-const BATCH_ROWS: usize = 5_000;
 const ROUNDS_MAX: usize = 10;
-const NAMED_KEYS_MAX: usize = 10;
+/// The memory for the keys whose newer rows are sought together.
+const KEY_BYTES_MAX: usize = 48 << 20;
 
 /// A replay that the user has confirmed.
 pub(super) struct Replay<'a> {
@@ -38,8 +35,16 @@ pub(super) struct Replay<'a> {
     next_batch_at: Instant,
     /// The table and the id that the first pass has reached. It is set before the first record is sent.
     position: Option<(&'a TableToReplay, Option<String>)>,
-    /// The keys whose last replayed row was deleted, so that their later rows could not be found.
-    doubtful_keys: BTreeSet<String>,
+    doubtful_keys: DoubtfulKeys,
+}
+
+/// The keys whose newest row could not be determined after their rows were sent.
+#[derive(Default)]
+struct DoubtfulKeys {
+    /// The last replayed row was deleted.
+    vanished: KeyList,
+    /// A row was added, and the table does not record its order.
+    unordered: KeyList,
 }
 
 /// The result of a replay that has reached its end.
@@ -47,26 +52,37 @@ pub(super) struct Outcome {
     pub tally: RowCounts,
     /// The number of selected rows that were deleted before they were sent.
     pub deleted: u64,
-    doubtful_keys: BTreeSet<String>,
+    unsendable: u64,
+    doubtful_keys: DoubtfulKeys,
 }
 
 impl Outcome {
-    /// Returns a failure if rows were deleted while the replay still needed them.
+    /// Returns a failure unless every row was sent, and every key is known to end with its newest event.
     pub(super) fn failure(&self) -> Option<Failure> {
-        let mut reasons = Vec::new();
+        let DoubtfulKeys { vanished, unordered } = &self.doubtful_keys;
+        let (mut reasons, mut remedies, mut kind) = (Vec::new(), Vec::new(), FailureKind::Temporary);
         if self.deleted > 0 {
-            reasons.push(format!("{} could not be sent", counted(self.deleted, "selected row")));
+            let rows = counted(self.deleted, "selected row");
+            reasons.push(format!("{rows} could not be sent, because of a deletion during the replay"));
         }
-        if !self.doubtful_keys.is_empty() {
-            let keys = named(self.doubtful_keys.iter().map(String::as_str));
-            reasons.push(format!("these keys may end with an old event: {keys}"));
+        if vanished.count > 0 {
+            reasons.push(format!("a deletion may have left an old event at the end of {vanished}"));
         }
-        if reasons.is_empty() {
-            return None;
+        if !reasons.is_empty() {
+            remedies.push("a deleted row cannot be replayed, so pause pruning during a replay of old rows");
         }
-        let reason = format!("rows were deleted during the replay, so {}", reasons.join(", and "));
-        let remedy = "a deleted row cannot be replayed, so pause pruning during a replay of old rows";
-        Some(Failure::new(FailureKind::Temporary, reason, remedy))
+        if self.unsendable > 0 {
+            let rows = counted(self.unsendable, "selected row");
+            reasons.push(format!("{rows} could not be published, so keys may end with an old event"));
+            remedies.push("correct the cause that the log names for each row, and repeat the replay");
+            kind = FailureKind::Decision;
+        }
+        if unordered.count > 0 {
+            reasons.push(format!("rows without a recorded order were added during the replay to {unordered}"));
+            remedies.push("if such a key ends with an old event, let the application write its current state again");
+            kind = FailureKind::Decision;
+        }
+        (!reasons.is_empty()).then(|| Failure::new(kind, reasons.join(", and "), remedies.join("; ")))
     }
 }
 
@@ -78,7 +94,7 @@ impl<'a> Replay<'a> {
         relays: Option<&'a Relays<'a>>,
         rate: Option<u32>,
     ) -> Replay<'a> {
-        let (next_batch_at, doubtful_keys) = (Instant::now(), BTreeSet::new());
+        let (next_batch_at, doubtful_keys) = (Instant::now(), DoubtfulKeys::default());
         Replay { session, chosen, sender, relays, rate, next_batch_at, position: None, doubtful_keys }
     }
 
@@ -89,7 +105,8 @@ impl<'a> Replay<'a> {
             result = self.publish_tables() => result,
         };
         result.map_err(|failure| self.explain(failure))?;
-        Ok(Outcome { deleted: self.sender.deleted, tally: self.sender.into_tally(), doubtful_keys: self.doubtful_keys })
+        let (deleted, unsendable) = (self.sender.deleted, self.sender.unsendable);
+        Ok(Outcome { deleted, unsendable, tally: self.sender.into_tally(), doubtful_keys: self.doubtful_keys })
     }
 
     /// Adds to a failure what the replay has left behind, and how to resume it.
@@ -98,6 +115,9 @@ impl<'a> Replay<'a> {
         let mut remedies = vec![failure.diagnosis.remedy.clone()];
         if self.sender.deleted > 0 {
             remedies.push(format!("{} had been deleted", counted(self.sender.deleted, "selected row")));
+        }
+        if self.sender.unsendable > 0 {
+            remedies.push(format!("{} could not be published", counted(self.sender.unsendable, "selected row")));
         }
         if self.relays.is_some() {
             remedies.push("until the replay is resumed, keys may end with an old event".to_owned());
@@ -108,9 +128,9 @@ impl<'a> Replay<'a> {
     }
 
     async fn publish_tables(&mut self) -> Fallible {
-        let parts = Vec::from_iter(self.chosen.tables.iter().filter(|part| part.rows.count() > 0));
+        let parts = Vec::from_iter(self.chosen.tables.iter().filter(|part| part.rows.summary.rows > 0));
         if let Some(relays) = self.relays {
-            let goal = relays.goal().await?;
+            let goal = relays.goal(true).await?;
             for part in &parts {
                 relays.wait_until_passed(goal, part, &part.rows).await?;
             }
@@ -123,7 +143,14 @@ impl<'a> Replay<'a> {
             if let Some(relays) = self.relays
                 && relays.may_have_published().await?
             {
-                self.send_newer_rows(relays, part, &mut open).await?;
+                let mut pages = part.rows.pages(self.session);
+                loop {
+                    let sent = pages.next_key_ends(KEY_BYTES_MAX).await?;
+                    if sent.is_empty() {
+                        break;
+                    }
+                    self.send_newer_rows(relays, part, &mut open, sent).await?;
+                }
             }
         }
         progress.finish_and_clear();
@@ -137,73 +164,79 @@ impl<'a> Replay<'a> {
         progress: &ProgressBar,
     ) -> Fallible {
         self.position = Some((part, part.after.clone().or_else(|| part.rows.before_first())));
-        let batch_rows = self.rate.map_or(BATCH_ROWS, |rate| BATCH_ROWS.min(rate as usize));
-        for ids in part.rows.ids().chunks(batch_rows) {
-            sleep_until(self.next_batch_at).await;
-            if let Some(rate) = self.rate {
-                self.next_batch_at = Instant::now() + Duration::from_secs_f64(ids.len() as f64 / f64::from(rate));
+        let batch_rows = self.rate.map_or(usize::MAX, |rate| rate as usize);
+        let mut pages = part.rows.pages(self.session);
+        while let Some(page) = pages.next_page().await? {
+            for rows in page.chunks(batch_rows) {
+                sleep_until(self.next_batch_at).await;
+                if let Some(rate) = self.rate {
+                    self.next_batch_at = Instant::now() + Duration::from_secs_f64(rows.len() as f64 / f64::from(rate));
+                }
+                self.sender.send(open, rows).await?;
+                self.position = Some((part, rows.last().map(|row| row.id.clone())));
+                progress.inc(rows.len() as u64);
             }
-            self.sender.send(open, ids).await?;
-            self.position = Some((part, ids.last().map(|id| (*id).to_owned())));
-            progress.inc(ids.len() as u64);
         }
         Ok(())
     }
 
-    /// These rows ignore `--rate`, because their keys show old events meanwhile.
+    /// Sends the rows that a relay may have published before the acknowledged rows `sent`. They ignore `--rate`, because
+    /// their keys show old events meanwhile.
     async fn send_newer_rows(
         &mut self,
         relays: &Relays<'_>,
         part: &TableToReplay,
         open: &mut OpenTable<'_>,
+        mut sent: KeyEnds,
     ) -> Fallible {
-        let mut newer = self.rows_to_repeat(relays, part, &part.rows).await?;
-        for _ in 0..ROUNDS_MAX {
-            if newer.is_empty() {
-                return Ok(());
+        for round in 0..=ROUNDS_MAX {
+            let newer = self.newer_rows(part, sent).await?;
+            sent = self.keys_to_repeat(relays, part, &newer).await?;
+            if sent.is_empty() {
+                return Ok(newer.close(self.session).await?);
             }
-            for ids in newer.ids().chunks(BATCH_ROWS) {
-                self.sender.send(open, ids).await?;
+            if round < ROUNDS_MAX {
+                let mut pages = newer.pages(self.session);
+                while let Some(mut page) = pages.next_page().await? {
+                    page.retain(|row| sent.has_key(&row.key));
+                    self.sender.send(open, &page).await?;
+                }
             }
-            newer = self.rows_to_repeat(relays, part, &newer).await?;
+            newer.close(self.session).await?;
         }
-        if newer.is_empty() {
-            return Ok(());
-        }
-        let reason = format!("these keys still had newer events after {ROUNDS_MAX} rounds: {}", named(newer.keys()));
+        let reason = format!("after {ROUNDS_MAX} rounds, there were still newer events for {}", sent.keys());
         Err(Failure::new(FailureKind::Temporary, reason, "try again at a quieter time, or while the relay is stopped"))
     }
 
-    /// Returns the rows that a relay may have published before the last of the acknowledged rows `sent`.
-    async fn rows_to_repeat(
-        &mut self,
-        relays: &Relays<'_>,
-        part: &TableToReplay,
-        sent: &RowsToReplay,
-    ) -> Fallible<RowsToReplay> {
+    async fn newer_rows(&mut self, part: &TableToReplay, sent: KeyEnds) -> Fallible<RowsToReplay> {
         // A relay can publish a row before a query sees it.
         let waited = joining::wait_for_writers_within(self.session, &part.outbox.table, PATIENCE).await;
         waited.map_err(|error| Failure::from(error).with_remedy(""))?;
-        let (mut newer, vanished) = sent.successors(self.session, &part.outbox).await?;
-        self.doubtful_keys.extend(vanished);
-        if newer.is_empty() {
-            return Ok(newer);
-        }
-        relays.wait_until_passed(relays.goal().await?, part, &newer).await?;
-        if part.has_exact_keys {
-            // A row that appears only now has committed after the acknowledgement, so the relay puts it last. A busy key
-            // would otherwise never come to an end.
-            let (newest, _) = newer.successors(self.session, &part.outbox).await?;
-            newer.remove_keys(&newest.keys());
-        }
+        let newer = sent.successors(self.session, &part.outbox).await?;
+        self.doubtful_keys.vanished.append(&sent.vanished(self.session, &part.outbox).await?);
+        newer.summary.doubts.values().for_each(|keys| self.doubtful_keys.unordered.append(keys));
         Ok(newer)
     }
-}
 
-/// Lists the first few keys, each of which is printed with its topic.
-fn named<'k>(keys: impl IntoIterator<Item = &'k str>) -> String {
-    let keys = Vec::from_iter(keys);
-    let (shown, rest) = keys.split_at(keys.len().min(NAMED_KEYS_MAX));
-    let shown = printable::line(&shown.join(", ")).into_owned();
-    if rest.is_empty() { shown } else { format!("{shown} and {} more", rest.len()) }
+    /// Waits until the relays have passed the `newer` rows, and returns the keys that still need them.
+    async fn keys_to_repeat(
+        &self,
+        relays: &Relays<'_>,
+        part: &TableToReplay,
+        newer: &RowsToReplay,
+    ) -> Fallible<KeyEnds> {
+        if !newer.is_empty() {
+            relays.wait_until_passed(relays.goal(false).await?, part, newer).await?;
+        }
+        // These keys are among those of the previous round, so their number is limited.
+        let mut ends = newer.pages(self.session).next_key_ends(usize::MAX).await?;
+        if part.has_exact_keys && !ends.is_empty() {
+            // A row that appears only now has committed after the acknowledgement, so the relay puts it last. A busy key
+            // would otherwise never come to an end.
+            let newest = ends.successors(self.session, &part.outbox).await?;
+            ends.remove_keys_of(&newest.pages(self.session).next_key_ends(usize::MAX).await?);
+            newest.close(self.session).await?;
+        }
+        Ok(ends)
+    }
 }

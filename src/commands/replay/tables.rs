@@ -1,18 +1,26 @@
 //! Chooses the tables and the rows of a replay, and the position at which an interrupted one resumes.
 
+use std::sync::Arc;
+
 use super::ReplayArgs;
-use crate::catalog::{self, InspectedTable};
-use crate::commands::selection::{TableFailures, ZoneWarning, plan_scan};
+use super::relays::Relays;
+use crate::catalog::{self, InspectedTable, PublicationFacts};
+use crate::commands::console::warn;
+use crate::commands::selection::{Missing, TableFailures, ZoneWarning, plan_scan};
 use crate::config::{Outbox, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::router::Router;
 use crate::names::{TableName, shell_word};
 use crate::operations::{outbox, shards};
+use crate::pgoutput::Relation;
 use crate::postgres::{SqlSession, own_role_sql};
 use crate::table::creation_time::Readings;
 use crate::table::criteria::RowCriteria;
 use crate::table::evidence::InspectedOutbox;
-use crate::table::replay::{self, ReplayFilterError, RowsToReplay, SkippedRowCounts};
+use crate::table::pruned_rows::PrunedRows;
+use crate::table::reader::TableReader;
+use crate::table::replay::{self, KeyChecks, KeyRules, ReplayFilterError, RowsToReplay, SelectedRow, SkippedRowCounts};
+use crate::table::{order, recovery};
 
 /// The rows of all tables, in the order in which they are published.
 pub(super) struct ChosenRows {
@@ -20,7 +28,8 @@ pub(super) struct ChosenRows {
     /// Whether a position must also identify the table.
     has_several_tables: bool,
     pub tables: Vec<TableToReplay>,
-    pub failures: TableFailures,
+    failures: TableFailures,
+    missing: Missing,
 }
 
 /// The rows of one table.
@@ -29,9 +38,22 @@ pub(super) struct TableToReplay {
     pub outbox: InspectedOutbox,
     /// Whether SQL can compute both the topic and the key. Otherwise, several keys count as one.
     pub has_exact_keys: bool,
+    pub has_recorded_order: bool,
+    pub pruned: Option<PrunedRows>,
     /// The id after which the replay resumes.
     pub after: Option<String>,
     pub rows: RowsToReplay,
+}
+
+/// What the selections in all tables share.
+struct Selector<'a> {
+    session: &'a SqlSession,
+    args: &'a ReplayArgs,
+    criteria: RowCriteria,
+    /// This is set if the rows go to their own topics.
+    relays: Option<&'a Relays<'a>>,
+    zone_warning: ZoneWarning,
+    missing: Missing,
 }
 
 /// A table that was renamed out of its pattern, but that the relay still streams.
@@ -97,24 +119,39 @@ impl ChosenRows {
         outbox: &Outbox,
         args: &ReplayArgs,
         criteria: RowCriteria,
+        relays: Option<&Relays<'_>>,
     ) -> Fallible<ChosenRows> {
         let (remaining, mut after) = remaining_tables(outbox, &renamed_tables(session, outbox).await?, args)?;
         let has_several_tables = remaining.len() > 1 || after != args.after;
-        let (mut failures, mut zone_warning) = (TableFailures::default(), ZoneWarning::default());
-        let mut tables = Vec::new();
+        // A resumed replay skips the tables in which its first attempt may have found the values.
+        let missing = if args.after.is_none() { Missing::all_of(&criteria) } else { Missing::default() };
+        let mut selector = Selector { session, args, criteria, relays, zone_warning: ZoneWarning::default(), missing };
+        let (mut tables, mut failures) = (Vec::new(), TableFailures::default());
         for table in &remaining {
-            let choosing = TableToReplay::read(session, table, args, &criteria, after.take(), &mut zone_warning);
-            tables.extend(failures.tolerate(table, choosing.await)?);
+            tables.extend(failures.tolerate(table, selector.select(table, after.take()).await)?);
         }
-        Ok(ChosenRows { criteria, has_several_tables, tables, failures })
+        let Selector { criteria, missing, .. } = selector;
+        Ok(ChosenRows { criteria, has_several_tables, tables, failures, missing })
+    }
+
+    /// Returns the command's result. That is its own `failure`, that of a table, or what the selection lacks, in this
+    /// order. The others are printed as warnings.
+    pub(super) fn finish(self, failure: Option<Failure>) -> Fallible {
+        let remedy = "check the selection; a deleted row cannot be replayed, but `walpost find` can find its record";
+        let all = [failure, self.failures.finish().err(), self.missing.finish("row", remedy).err()];
+        let mut failures = all.into_iter().flatten();
+        let first = failures.next();
+        failures.for_each(|other| warn(&other.to_string()));
+        first.map_or(Ok(()), Err)
     }
 
     pub(super) fn count(&self) -> u64 {
-        self.tables.iter().map(|table| table.rows.count()).sum()
+        self.tables.iter().map(|table| table.rows.summary.rows).sum()
     }
 
     pub(super) fn left_out(&self) -> SkippedRowCounts {
-        let sum = |count: fn(&SkippedRowCounts) -> u64| self.tables.iter().map(|it| count(&it.rows.left_out())).sum();
+        let sum =
+            |count: fn(&SkippedRowCounts) -> u64| self.tables.iter().map(|it| count(&it.rows.summary.left_out)).sum();
         SkippedRowCounts {
             parked: sum(|it| it.parked),
             discarded: sum(|it| it.discarded),
@@ -138,15 +175,9 @@ impl ChosenRows {
     }
 }
 
-impl TableToReplay {
-    async fn read(
-        session: &SqlSession,
-        table: &Table,
-        args: &ReplayArgs,
-        criteria: &RowCriteria,
-        after: Option<String>,
-        zone_warning: &mut ZoneWarning,
-    ) -> Fallible<TableToReplay> {
+impl Selector<'_> {
+    async fn select(&mut self, table: &Table, after: Option<String>) -> Fallible<TableToReplay> {
+        let (session, criteria) = (self.session, &self.criteria);
         let outbox = outbox::find(session, table).await?;
         let InspectedOutbox { table: facts, mapping, .. } = &outbox;
         // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
@@ -155,28 +186,83 @@ impl TableToReplay {
             let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", own_role_sql());
             return Err(Failure::new(FailureKind::NotPermitted, reason, remedy));
         }
-        let (mut scope, mut has_exact_keys) = (None, false);
-        if args.to.is_none() {
-            let mut router = Router::of_table(table)?;
-            scope = Some(router.ordering_scope_sql(&facts.relation(), mapping)?);
-            has_exact_keys = router.has_exact_ordering_scope(&facts.relation(), mapping);
-        }
+        let pruned = PrunedRows::read(session, table, facts, mapping).await?;
+        let rules = self.key_rules(table, &outbox, pruned.as_ref()).await?;
+        let has_exact_keys = rules.as_ref().is_some_and(|rules| rules.is_exact);
         if criteria.has_period() {
-            zone_warning.check(session, facts, mapping, Readings::Either).await?;
+            self.zone_warning.check(session, facts, mapping, Readings::Either).await?;
         }
         let condition = criteria.sql(facts, mapping, Readings::Either)?;
         let scan = plan_scan(session, facts, mapping, criteria, &condition).await?;
-        let mut rows = replay::rows(session, &outbox, criteria, scan, scope.as_deref()).await?;
+        let mut rows = replay::rows(session, &outbox, criteria, scan, rules).await?;
+        if rows.has_matches() {
+            self.missing.note_rows(session, (facts, mapping), criteria, &condition, scan).await?;
+        }
+        if let Some(pruned) = &pruned {
+            self.missing.note_pruning(session, (facts, mapping), criteria, pruned).await?;
+        }
         // If the first batch was interrupted, `--after` is the id before the first selected row.
         if let Some(id) = &after
             && after != rows.before_first()
-            && !rows.resume_after(id)
+            && !rows.resume_after(session, id).await?
         {
             let reason = format!("the row with id {id} is not selected, and the selected rows are not ordered by id");
             let remedy = "omit --after, or select the remaining rows with --since";
             return Err(Failure::new(FailureKind::Usage, reason, remedy));
         }
-        Ok(TableToReplay { table: table.clone(), outbox, has_exact_keys, after, rows })
+        let has_recorded_order = order::recorded(mapping, &recovery::columns(session, facts.oid).await?).is_some();
+        Ok(TableToReplay { table: table.clone(), outbox, has_exact_keys, has_recorded_order, pruned, after, rows })
+    }
+
+    async fn key_rules(
+        &self,
+        table: &Table,
+        outbox: &InspectedOutbox,
+        pruned: Option<&PrunedRows>,
+    ) -> Fallible<Option<KeyRules>> {
+        let Some(relays) = self.relays else { return Ok(None) };
+        let mut checks = None;
+        if !self.args.allow_stale_keys {
+            checks = Some(KeyChecks {
+                is_recent: pruned.map_or("true", |pruned| &pruned.is_recent).to_owned(),
+                is_undelivered: replay::undelivered::in_slots(self.session, table, outbox, &relays.idle_slots())
+                    .await?,
+            });
+        }
+        let (mut router, relation) = (Router::of_table(table)?, outbox.table.relation());
+        let key = router.keyed_scope_sql(&relation, &outbox.mapping)?;
+        Ok(Some(KeyRules { key, is_exact: router.has_exact_ordering_scope(&relation, &outbox.mapping), checks }))
+    }
+}
+
+impl TableToReplay {
+    /// The publications of all shards include the same columns.
+    pub(super) fn publication(&self) -> Fallible<&PublicationFacts> {
+        self.outbox.publications.first().and_then(|it| it.facts.as_ref()).ok_or_else(|| {
+            let reason = format!("there is no publication {}", self.table.postgres.publication);
+            Failure::new(FailureKind::Configuration, reason, "run `walpost setup`")
+        })
+    }
+
+    /// Describes the table as the stream would.
+    pub(super) async fn relation(&self, session: &SqlSession) -> Fallible<Arc<Relation>> {
+        let facts = &self.outbox.table;
+        let columns = recovery::columns(session, facts.oid).await?;
+        let relation = recovery::streamed_relation(facts, &columns, self.publication()?, session.server_version());
+        Ok(Arc::new(recovery::with_served_name(relation, &self.table)))
+    }
+
+    /// Begins a transaction in which `reader` returns these rows.
+    pub(super) async fn open(
+        &self,
+        reader: &mut TableReader,
+        relation: &Arc<Relation>,
+        rows: &[SelectedRow],
+    ) -> Fallible {
+        reader.begin().await?;
+        // For a cursor, Postgres would walk a whole index on the creation time to avoid sorting.
+        reader.prefer_index(false).await?;
+        Ok(reader.open(&self.rows.select(&self.outbox.table, relation, rows), relation.clone()).await?)
     }
 }
 

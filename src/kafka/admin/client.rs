@@ -184,7 +184,7 @@ impl AdminClient {
     }
 
     /// Returns the settings of the topics that report them.
-    fn settings<'a>(&self, topics: impl Iterator<Item = &'a str>) -> BTreeMap<String, ConfigResource> {
+    pub(super) fn settings<'a>(&self, topics: impl Iterator<Item = &'a str>) -> BTreeMap<String, ConfigResource> {
         let described = self.describe_settings(&Vec::from_iter(topics.map(ResourceSpecifier::Topic)));
         let settings = described.into_iter().filter_map(|resource| {
             let OwnedResourceSpecifier::Topic(name) = &resource.specifier else { return None };
@@ -193,7 +193,7 @@ impl AdminClient {
         settings.collect()
     }
 
-    fn describe_settings(&self, resources: &[ResourceSpecifier<'_>]) -> Vec<ConfigResource> {
+    pub(super) fn describe_settings(&self, resources: &[ResourceSpecifier<'_>]) -> Vec<ConfigResource> {
         if resources.is_empty() {
             return Vec::new();
         }

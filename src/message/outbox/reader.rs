@@ -135,11 +135,14 @@ impl FieldReader {
         if self.path.is_empty() {
             return Some(name);
         }
-        let document = if self.is_bytea {
+        let mut document = if self.is_bytea {
             fill(statement!(cleanup, utf8), &[("document", &name)])
         } else {
             format!("{name}::text")
         };
+        if !self.is_json {
+            document = fill(statement!(cleanup, shallow), &[("document", &document)]);
+        }
         let is_json = match self {
             FieldReader { is_json: true, .. } => "true".to_owned(),
             FieldReader { validates_json: true, .. } => format!("{document} IS JSON"),

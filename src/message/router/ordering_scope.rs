@@ -19,6 +19,17 @@ impl Router {
         Ok(format!("ROW({})::text", Vec::from_iter(topic.into_iter().chain(key)).join(", ")))
     }
 
+    /// Like [`Router::ordering_scope_sql`], but the expression is empty for a row without a key, which is ordered with
+    /// no other row.
+    pub fn keyed_scope_sql(&mut self, relation: &Relation, mapping: &Mapping) -> Result<String, MappingError> {
+        let scope = self.ordering_scope_sql(relation, mapping)?;
+        Ok(match mapping.found(Field::AggregateId).map(text_sql) {
+            None => "''::text".to_owned(),
+            Some(None) => scope,
+            Some(Some(key)) => format!("CASE WHEN {key} <> '' THEN {scope} ELSE '' END"),
+        })
+    }
+
     /// Returns whether [`Router::ordering_scope_sql`] omits neither the topic nor the key.
     pub fn has_exact_ordering_scope(&mut self, relation: &Relation, mapping: &Mapping) -> bool {
         let has_key = mapping.found(Field::AggregateId).is_none_or(|key| text_sql(key).is_some());

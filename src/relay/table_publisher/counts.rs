@@ -17,8 +17,10 @@ const TOPICS_MAX: usize = 1_000;
 pub(crate) struct RowCounts {
     /// The rows that were converted to records. Kafka has them once publishing is complete.
     pub rows: u64,
-    /// The rows that the settings skip.
+    /// The rows that the settings skip, including unsendable ones.
     pub skipped: u64,
+    /// The number of `skipped` rows that are not meant to be published.
+    pub excluded: u64,
     /// The rows that were skipped because [`super::TablePublisher::to`] is their own topic.
     pub in_own_topic: u64,
     /// The rows that were already in `walpost.parked_messages`.

@@ -57,6 +57,9 @@ pub(crate) async fn store_settings(
     let (outbox_name, name) = (outbox.postgres.outbox_name(), &outbox.main.name);
     let stored: Option<StoredSettings> =
         query::read(client, WHAT).json(statement!(definition, read_settings), &[&outbox_name, &name]).await?;
+    if by_relay || stored.as_ref().is_none_or(|stored| !stored.by_relay) {
+        crate::store::pruning::store_ages(client, outbox).await?;
+    }
     let pruned = outbox.list.entries().iter().filter(|entry| entry.settings.prune.older_than.is_some());
     let pruned = pruned.map(|entry| entry.settings.name.clone()).collect();
     let new = StoredSettings { settings: own.own.clone(), by_relay, by_backfill, pruned };

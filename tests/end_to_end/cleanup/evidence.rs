@@ -146,7 +146,8 @@ fn rows_of_unsent_messages_stay_and_discarded_ones_are_never_sent_slow() {
     outbox.add_too_large();
     outbox.add("a");
     outbox.catch_up();
-    assert_eq!(outbox.run("replay --all --dry-run --json").json()["left_out"]["parked"], 1);
+    let dry_run = outbox.walpost("replay --all --dry-run --json").output(seconds(60));
+    assert_eq!((dry_run.code, &dry_run.json()["left_out"]["parked"]), (100, &1.into()));
     let discarded = outbox.sql.value("select created_at from outbox_messages where id = 1");
     postgres.waive_audit(&discarded, "the row of a discarded message is marked");
     outbox.run("parked discard --all --yes");

@@ -125,10 +125,11 @@ fn json_that_sql_cannot_read_stops_neither_pruning_nor_a_replay_slow() {
                 r#"insert into outbox_messages (payload) values ('{{"key": "k", "value": ["{text}"]}}')"#
             ));
         }
-        outbox.sql.execute(&format!("insert into outbox_messages (payload) values ('{broken}')"));
+        let deep = r#"'{"deep": ' || repeat('["]",', 30000) || 0 || repeat(']', 30000) || ', "key": "k", "value": 1}'"#;
+        outbox.sql.execute(&format!("insert into outbox_messages (payload) values ({deep}), ('{broken}')"));
         pass_with_the_horizon(&outbox);
-        assert_eq!(outbox.run("replay --key k --yes --json").json()["published"], 4);
-        assert_eq!(outbox.run(PRUNE).json()["deleted"], 4);
+        assert_eq!(outbox.run("replay --key k --yes --json").json()["published"], 5);
+        assert_eq!(outbox.run(PRUNE).json()["deleted"], 5);
         assert_eq!(outbox.sql.value("select payload from outbox_messages"), broken);
     }
 }

@@ -53,7 +53,7 @@ fn rows_that_a_command_sends_elsewhere_stay_in_the_table() {
         "{asked:?}"
     );
     with_other_topic("recover --yes").succeeds(seconds(60));
-    with_other_topic("replay --all --yes").succeeds(seconds(60));
+    with_other_topic("replay --all --allow-stale-keys --yes").succeeds(seconds(60));
     assert_eq!(with_other_topic("hand-back --yes").output(seconds(60)).code, 78);
 
     let relay = outbox.walpost("run").spawn();

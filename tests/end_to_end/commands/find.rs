@@ -57,7 +57,7 @@ fn the_id_and_the_event_type_of_a_record_find_its_event_or_the_right_option() {
         let advised = said.split('`').find(|part| part.starts_with("--")).expect(&said);
         assert_eq!(fates(&outbox, advised), "published@1", "{wrong}");
     }
-    assert_eq!(outbox.run("replay --type Paid --dry-run --json").json()["would_publish"], 0);
+    assert!(outbox.refuses("replay --type Paid --dry-run", 1).contains("no row for --type \"Paid\""));
     outbox.sql.execute("delete from outbox_messages");
     assert_eq!(fates(&outbox, "--key k --event-type Paid"), "published@1");
 }

@@ -83,8 +83,8 @@ fn a_table_with_a_uuid_key_is_not_read_whole_slow() {
     };
     for (command, field, rows) in [
         // One row is selected, and two later ones follow it.
-        ("replay --since 1h --older-than 20m --dry-run --json", "would_publish", 3),
-        ("replay --since 1h --yes --json", "published", 503),
+        ("replay --since 1h --older-than 20m --allow-stale-keys --dry-run --json", "would_publish", 3),
+        ("replay --since 1h --allow-stale-keys --yes --json", "published", 503),
         ("prune --older-than 7d --yes --json", "deleted", 5),
         ("prune --older-than 7d --yes --json", "deleted", 0),
     ] {

@@ -5,11 +5,11 @@ use kit::*;
 /// Returns how many rows each of the three commands selects.
 fn counts(outbox: &ShortPayloadOutbox, options: &str) -> [u64; 3] {
     let found = outbox.walpost(&format!("find --json {options}")).output(seconds(60)).stdout;
-    let count = |command: &str, field: &str| {
-        outbox.run(&format!("{command} --dry-run --json {options}")).json()[field].as_u64().unwrap()
-    };
+    let replay = outbox.run(&format!("replay --to other --dry-run --json {options}")).json();
+    let prune = outbox.walpost(&format!("prune --dry-run --json {options}")).env("WALPOST_PRUNE_OLDER_THAN", "1h");
+    let prune = prune.succeeds(seconds(60)).json();
     let rows = found.lines().filter(|line| !line.contains("\"table\":null")).count();
-    [rows as u64, count("replay --to other", "would_publish"), count("prune", "would_delete")]
+    [rows as u64, replay["would_publish"].as_u64().unwrap(), prune["would_delete"].as_u64().unwrap()]
 }
 
 fn publish(outbox: &ShortPayloadOutbox) {
@@ -33,7 +33,6 @@ fn the_three_commands_have_the_same_options_slow() {
              select n % 2, n % 3, n, now() - n * interval '1 day' from generate_series(1, 6) n",
         );
         publish(&outbox);
-        outbox.set("PRUNE_OLDER_THAN", "1h");
         for (options, rows) in [
             ("--key 0 --key 1", 4),
             ("--message 2 --message-id 5", 2),
@@ -42,6 +41,14 @@ fn the_three_commands_have_the_same_options_slow() {
             ("--older-than 100h --id 6", 1),
         ] {
             assert_eq!(counts(&outbox, options), [rows; 3], "{options}");
+        }
+        outbox.set("PRUNE_OLDER_THAN", "1h");
+        for command in ["find", "replay --to other --dry-run", "prune --dry-run"] {
+            let said = outbox.refuses(&format!("{command} --message-id 2 --message-id 77 --message-id x"), 1);
+            assert!(said.contains(r#"for --message-id "77", --message-id "x";"#), "{said}");
+            outbox.refuses(&format!("{command} --until 03.02.2026"), 2);
+            let output = outbox.walpost(&format!("{command} --until 2026-02-03T10:00+02:00")).output(seconds(60));
+            assert!((output.stdout + &output.stderr).contains("before 2026-02-03T08:00:00Z"), "{command}");
         }
         outbox.run("prune --key 1 --yes");
         assert_eq!(outbox.in_table("true"), "2 3 5 6");
@@ -85,6 +92,23 @@ fn a_zone_with_the_name_of_an_abbreviation_has_summer_time() {
         assert_eq!(replay.json()["would_publish"], 1, "{zone}");
         assert!(replay.stderr.contains(&format!("in UTC or in {zone}")), "{replay:?}");
     }
+}
+
+#[test]
+fn a_creation_time_that_is_a_number_is_named_with_a_remedy_that_works() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table = "create table outbox_messages (id bigserial primary key, aggregate_id text default 'k', payload text, \
+                 created_at bigint default 0)";
+    let mut outbox = ShortPayloadOutbox::with(&postgres, table);
+    outbox.run("setup");
+    assert!(outbox.refuses("replay --since 1h --dry-run", 78).contains("has the type bigint"));
+    let said = outbox.refuses("prune --older-than 1h --dry-run", 78);
+    outbox.sql.execute(said.split('`').nth(1).expect("a statement"));
+    outbox.set("COLUMNS_CREATED_AT", "walpost_created_at").run("setup");
+    outbox.add("a");
+    outbox.catch_up();
+    outbox.run("replay --since 1h --yes");
+    assert_eq!(outbox.published(), "a a");
 }
 
 #[test]

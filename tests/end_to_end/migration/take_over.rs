@@ -276,10 +276,10 @@ fn after_an_abandoned_take_over_debeziums_table_can_be_replayed() {
     outbox.sql.execute("select pg_drop_replication_slot('debezium')");
     outbox.refuses("run --until-caught-up", 100);
     outbox.run("setup --accept-gap");
-    outbox.run("replay --all --yes");
+    outbox.run("replay --all --allow-stale-keys --yes");
     let id = |payload: u32| outbox.sql.value(&format!("select id from outbox_messages where payload = '{payload}'"));
-    outbox.run(&format!("replay --all --after {} --rate 1 --yes", id(3)));
-    outbox.run(&format!("replay --message {} --yes", id(3)));
+    outbox.run(&format!("replay --all --allow-stale-keys --after {} --rate 1 --yes", id(3)));
+    outbox.run(&format!("replay --allow-stale-keys --message {} --yes", id(3)));
     outbox.refuses("replay --ids 1..2 --yes", 78);
     outbox.add("6");
     outbox.catch_up();

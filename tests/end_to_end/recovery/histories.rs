@@ -1,7 +1,7 @@
 //! Runs each random history twice: with a healthy slot, and with a slot that Postgres invalidates in every outage. Each
 //! key must have the same first arrivals and the same last record, and pruning must then remove exactly the published
 //! rows. Only the steps that the manual names may need a command. A scheduled event must be neither early nor lost,
-//! and must not arrive after its cancellation. A replayed key must end with its newest event.
+//! and must not arrive after its cancellation. A replay must leave a key with its newest event, or send nothing.
 
 use std::thread;
 

@@ -214,11 +214,9 @@ fn only_the_parked_messages_of_the_selected_keys_block_a_replay() {
     // No relay has seen this row, which belongs behind the parked message.
     add_to_large();
     for selection in ["--key large", "--id 3", "--id 4"] {
-        let dry_run = outbox.run(&format!("replay --dry-run {selection}"));
-        for part in ["warning: without --dry-run, this command would refuse", "1 parked message"] {
-            assert!(dry_run.stderr.contains(part), "{dry_run:?}");
-        }
-        assert!(dry_run.stdout.contains("would refuse") && !dry_run.stdout.contains("skipped"), "{dry_run:?}");
+        let dry_run = outbox.walpost(&format!("replay --dry-run {selection}")).output(seconds(60));
+        assert!(dry_run.code == 100 && dry_run.stderr.contains("1 parked message"), "{dry_run:?}");
+        assert!(!dry_run.stdout.contains("skipped"), "{dry_run:?}");
         outbox.refuses(&format!("replay --yes {selection}"), 100);
     }
     assert!(!outbox.run("replay --key k --dry-run").stderr.contains("parked"));
@@ -226,7 +224,8 @@ fn only_the_parked_messages_of_the_selected_keys_block_a_replay() {
     assert_eq!(outbox.published(), "a x a");
 
     let deleting = outbox.walpost("replay --key k --dry-run --json").env("WALPOST_AFTER_PUBLISH", "delete");
-    assert!(deleting.succeeds(seconds(60)).stderr.contains("after_publish = \"delete\""));
+    let deleting = deleting.output(seconds(60));
+    assert!(deleting.code == 100 && deleting.stderr.contains("after_publish = \"delete\""), "{deleting:?}");
     outbox.lose_slots();
     outbox.refuses("replay --key k --yes", 78);
 }
@@ -248,7 +247,11 @@ fn rows_that_are_deleted_during_a_replay_make_it_fail() {
         assert_eq!(replay.wait_exit(seconds(60)), 75);
         assert!(replay.log().contains("1 selected row could not be sent"), "{}", replay.log());
     }
-    assert!(to_own_topic.log().contains(&format!("old event: ({},k)", outbox.name)), "{}", to_own_topic.log());
+    assert!(
+        to_own_topic.log().contains(&format!("old event at the end of 1 key: ({},k)", outbox.name)),
+        "{}",
+        to_own_topic.log()
+    );
     assert_eq!(replayed(Kafka::shared(), &other), ["k=1", "k=2", "k=3"]);
 }
 

@@ -21,8 +21,9 @@ fn ids_from_blocks_do_not_decide_the_order() {
         insert_with_pooled_ids(&outbox);
         outbox.run("setup");
         outbox.run("backfill --where-unpublished --yes");
-        outbox.run("replay --all --yes");
-        outbox.run("replay --all --after 1 --yes");
+        outbox.refuses("replay --all --yes", 100);
+        outbox.run("replay --all --allow-stale-keys --yes");
+        outbox.run("replay --all --allow-stale-keys --after 1 --yes");
         outbox.lose_slots();
         outbox.run("recover --all-rows --yes");
         assert_eq!(outbox.published(), "a b c d a b c d c d a b c d", "{ids}");

@@ -119,9 +119,9 @@ impl Trial {
     pub fn replay(&mut self, shell: Shell) {
         self.wait_streaming();
         // Cleanup may delete rows beside the replay, which then fails.
-        if self.run(shell, "replay --all --yes", &DONE_OR_DECLINED).code == 75 {
+        if self.run(shell, "replay --all --allow-stale-keys --yes", &DONE_OR_DECLINED).code == 75 {
             self.catch_up();
-            self.run(shell, "replay --all --yes", &DONE_OR_DECLINED);
+            self.run(shell, "replay --all --allow-stale-keys --yes", &DONE_OR_DECLINED);
         }
         // A replay publishes rows without issuing receipts.
         let tables = self.outbox().tables;

@@ -72,8 +72,7 @@ impl Run<'_> {
         self.events += 1;
         self.owed.insert(self.events);
         let open = self.postgres.sql(&self.outbox.name);
-        let (column, number) = (self.key_column(), self.events);
-        open.execute(&format!("begin; insert into tenant_0.outbox ({column}, payload) values ('0.{key}', {number})"));
+        open.execute(&format!("begin; {} {}", self.insertion(0, key), self.events));
         self.outbox.alter_publications(repair);
         if matches!(how, Interruption::PauseAndNewOwner) {
             self.change_owner();

@@ -68,6 +68,8 @@ pub enum Step {
     TurnRings,
     /// Replays rows of a key. If a relay is running, the transaction writes to that key meanwhile.
     Replay(Transaction, u64, u64),
+    /// Prunes only the newest row of a key, and replays that key.
+    PruneNewest(u64, u64),
     /// Begins a transaction that writes events, and stays open while later ones are published.
     BeginJob {
         in_savepoint: bool,
@@ -217,10 +219,7 @@ impl History {
         if seed % 5 == 2 {
             history.add_rings(seed % 10 == 2);
         }
-        // A replay cannot see deleted rows, and does not order rows by their commit timestamps.
-        if matches!(history.cleanup.1, "keep" | "mark") && !matches!(history.order, CommitTimestamp) {
-            history.add_replays(random);
-        }
+        history.add_replays(random);
         history
     }
 
@@ -235,7 +234,8 @@ impl History {
         self.steps = self.steps.chunks(3).flat_map(|steps| [steps, &[Step::TurnRings]].concat()).collect();
     }
 
-    /// Replays the key of about every second write, and a key after each outage.
+    /// Replays the key of about every second write, and a key after each outage. Half of the histories end with
+    /// a key that loses its newest row.
     fn add_replays(&mut self, random: &mut Random) {
         for step in std::mem::take(&mut self.steps) {
             self.steps.push(step);
@@ -247,6 +247,9 @@ impl History {
                 Step::Start(_) => self.steps.push(Step::Replay(meanwhile, random.below(3), random.below(2))),
                 _ => {}
             }
+        }
+        if random.below(2) == 0 {
+            self.steps.push(Step::PruneNewest(random.below(3), random.below(2)));
         }
     }
 

@@ -183,6 +183,7 @@ impl Run<'_> {
             Step::DiscardParked => self.discard(),
             Step::TurnRings => self.turn_rings(),
             Step::Replay(meanwhile, table, key) => self.replay(meanwhile, index(table), key),
+            Step::PruneNewest(table, key) => self.prune_newest(index(table), key),
             Step::BeginJob { in_savepoint } => self.begin_job(in_savepoint),
             Step::CommitJob => self.commit_job(),
             Step::Schedule(step) => self.apply_to_schedule(step),
@@ -259,11 +260,7 @@ impl Run<'_> {
     pub fn write(&mut self, transaction: Transaction, table: usize, key: u64) {
         let numbers = [1, 2, 3].map(|offset| self.events + offset);
         self.events += 3;
-        let schema = &self.schemas[table];
-        let key_column = self.key_column();
-        let [a, b, c] = numbers.map(|number| {
-            format!("insert into {schema}.outbox ({key_column}, payload) select '{table}.{key}', '{number}'")
-        });
+        let [a, b, c] = numbers.map(|number| format!("{} '{number}'", self.insertion(table, key)));
         let sql = &self.outbox.sql;
         match transaction {
             Transaction::RolledBack => return sql.execute(&format!("begin; {a}; rollback")),
