@@ -64,21 +64,19 @@ fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSet
     }
     for error in errors.into_iter().take(PROBLEMS_MAX) {
         let line = error.span().map(|span| line(&line_ends, span.start));
-        let content = line.and_then(|line| text.lines().nth(line - 1)).unwrap_or_default();
-        // Editors and chat programs substitute characters that look like the right ones.
-        let is_odd = |c: char| c.is_ascii_control() && c != '\t' || !c.is_ascii() && !c.is_alphanumeric();
-        let odd = redact::first(content, is_odd).map(|found| format!("; the line has {found}")).unwrap_or_default();
+        let odd = line.map(|line| redact::odd_character(text, line)).unwrap_or_default();
         problems.push(problem(line, format!("not valid TOML: {}{odd}", error.message())));
     }
     None
 }
 
-/// Returns the name of the format if the text looks like JSON or YAML.
+/// Returns the name of the format if the text looks like JSON, YAML or Markdown.
 fn other_format(text: &str) -> Option<&'static str> {
     let line = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', ';']))?;
     let name = |name: &str| !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "_-.\"'".contains(c));
     match line.split_once(':') {
         _ if line.starts_with('{') => Some("JSON"),
+        _ if line.starts_with("```") => Some("a Markdown code block"),
         _ if line == "---" => Some("YAML"),
         Some((key, value)) if name(key) && (value.is_empty() || value.starts_with(' ')) => Some("YAML"),
         _ => None,

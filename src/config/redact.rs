@@ -42,6 +42,14 @@ pub(crate) fn first(text: &str, wrong: impl Fn(char) -> bool) -> Option<String> 
     Some(format!("{} as character {} of {}", character(found), position + 1, text.chars().count()))
 }
 
+/// Returns a clause for a syntax error if its line has a character that only looks like the right one, as editors and
+/// chat programs substitute them. Lines are counted from 1.
+pub(crate) fn odd_character(text: &str, line: usize) -> String {
+    let line = text.lines().nth(line.saturating_sub(1)).unwrap_or_default();
+    let is_odd = |c: char| if c.is_ascii() { c.is_control() && c != '\t' } else { !c.is_alphanumeric() };
+    first(line, is_odd).map(|found| format!("; the line has {found}")).unwrap_or_default()
+}
+
 /// Describes a character, even an invisible one.
 pub(crate) fn character(character: char) -> String {
     let name = match character {

@@ -31,6 +31,12 @@ pub(crate) fn look_up(path: &Path, host: &str, port: u16, database: &str, user: 
                 );
                 return None;
             }
+            if password.expose().ends_with(char::is_whitespace) {
+                tracing::warn!(
+                    path = %path.display(),
+                    "the password in the Postgres password file ends with a space, which is sent with it, as by libpq"
+                );
+            }
             Some(password)
         }
         Err(error) => {

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
 
 use super::{AccessToken, Audience};
-use crate::config::Secret;
+use crate::config::{Secret, redact};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 
 mod credentials;
@@ -63,6 +63,18 @@ fn presign(
     credentials: Credentials,
     now: SystemTime,
 ) -> Result<AccessToken, Diagnosis> {
+    // As in the AWS CLI, quotes and a comment belong to a profile's value. The server would only deny the login.
+    let values = [
+        ("region", region),
+        ("access key", credentials.access_key_id()),
+        ("secret key", credentials.secret_access_key()),
+    ];
+    for (name, value) in values {
+        if let Some(found) = redact::first(value, |c| !c.is_ascii_graphic() || matches!(c, '"' | '\'')) {
+            let remedy = "write the value without quotes and without a comment";
+            return Err(Diagnosis::new(format!("the AWS {name} has {found}"), remedy));
+        }
+    }
     // A signature is valid only for as long as the credentials are.
     let left = credentials.expiry().map_or(LIFETIME_MAX, |at| at.duration_since(now).unwrap_or_default());
     let lifetime = Duration::from_secs(left.min(LIFETIME_MAX).as_secs());
@@ -155,6 +167,17 @@ mod tests {
             let token = presign(&audience, &text("region").unwrap(), credentials, at(now)).unwrap();
             assert_eq!(parts(token.value.expose()), parts(&text("token").unwrap()));
             assert_eq!(token.expires_at, Some(at(now + 900)));
+        }
+    }
+
+    #[test]
+    fn quotes_or_a_comment_in_a_profile_are_named() {
+        for (region, key, cause) in
+            [("eu-west-1 # a", "key", "region has a space"), ("eu-west-1", "'key'", "key has `'`")]
+        {
+            let credentials = Credentials::new(key, "secret", None, None, "");
+            let error = presign(&Audience::Kafka { brokers: String::new() }, region, credentials, at(0)).unwrap_err();
+            assert!(error.reason.contains(cause), "{error}");
         }
     }
 

@@ -114,10 +114,9 @@ fn json(text: &str) -> Result<Value, String> {
     serde_json::from_str(text).map_err(|error| {
         let line = text.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
         let rest = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
-        let cause = match rest.chars().next() {
-            Some('/' | '#') => "; remove the comment there".to_owned(),
-            Some(odd) if !odd.is_ascii() || odd == '\'' => format!(", which is {}", redact::character(odd)),
-            _ => String::new(),
+        let cause = match rest.starts_with(['/', '#']) {
+            true => "; remove the comment there".to_owned(),
+            false => redact::odd_character(text, error.line()),
         };
         format!("it is not valid JSON: {error}{cause}")
     })

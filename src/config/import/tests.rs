@@ -262,6 +262,8 @@ fn an_invalid_connector_file_is_rejected_without_quoting_it() {
         ("{\n  // hunter2\n}".to_owned(), "line 2 column 3; remove the comment"),
         ("{\"password\": \"hunter2\",}".to_owned(), "trailing comma"),
         ("{\"password\": “hunter2”}".to_owned(), "a typographic quote"),
+        (lines(|name, value| format!("{name}=\"{value}\"\n")), "line 1 has quotes"),
+        ("kind:\u{a0}hunter2\nspec:\n  a: b".to_owned(), "a non-breaking space"),
         (format!("```properties\n{}```", properties("")), "Markdown"),
         ("spec:\n  a: 'hunter2".to_owned(), "not valid YAML"),
         ("ab\0c".to_owned(), "not a text file"),

@@ -114,3 +114,16 @@ fn parse(text: &str) -> Result<Vec<(String, Section)>, String> {
     }
     Ok(sections)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_nested_settings_hide_no_setting() {
+        let text = "[a] # first\r\n  # the role\r\n  role_arn = r\r\n  s3 =\r\n    region = x\r\n  region = y\r\n";
+        let [(header, section)] = parse(text).unwrap().try_into().unwrap();
+        assert_eq!([&header, &section["role_arn"], &section["region"]], ["a", "r", "y"]);
+        assert_eq!(parse("[a]\nstray\nrole_arn = r").unwrap_err(), "line 2 is not `key = value`");
+    }
+}

@@ -22,6 +22,11 @@ pub(super) fn parse(text: &str) -> Result<Map<String, Value>, String> {
         let (name, value) = split(&line);
         let unescaped = |text| unescape(text).ok_or_else(|| format!("line {number} has an invalid \\u escape"));
         let (name, value) = (unescaped(name)?, unescaped(value)?);
+        if name.ends_with(super::CLASS) && normalize::quoted(normalize::trim(&value)).is_some() {
+            return Err(format!(
+                "line {number} has quotes around its value; a properties file needs none, and keeps them"
+            ));
+        }
         // A variable in an environment file can have quotes around its value. Those of a property belong to the value.
         let is_variable = !name.contains(char::is_lowercase);
         options.insert(name, if is_variable { normalize::clean(&value) } else { normalize::trim(&value) }.into());

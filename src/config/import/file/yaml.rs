@@ -7,13 +7,15 @@ use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::scanner::TScalarStyle;
 
+use crate::config::redact;
+
 const DEPTH_MAX: usize = 64;
 /// The maximum total size of the values that anchors and aliases copy.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the documents of `text`.
 pub(super) fn parse(text: &str) -> Result<Vec<Value>, String> {
-    let mut reader = YamlReader { parser: Parser::new_from_str(text), anchors: HashMap::new(), copied_bytes: 0 };
+    let mut reader = YamlReader { text, parser: Parser::new_from_str(text), anchors: HashMap::new(), copied_bytes: 0 };
     let mut documents = Vec::new();
     loop {
         match reader.event()? {
@@ -26,6 +28,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Value>, String> {
 
 /// Builds JSON values from the events of the YAML parser.
 struct YamlReader<'a> {
+    text: &'a str,
     parser: Parser<std::str::Chars<'a>>,
     /// Each anchor's value, as JSON.
     anchors: HashMap<usize, String>,
@@ -36,7 +39,13 @@ impl YamlReader<'_> {
     fn event(&mut self) -> Result<Event, String> {
         self.parser.next_token().map(|(event, _)| event).map_err(|error| {
             let problem = error.info().split(['`', '\'']).next().unwrap_or_default();
-            format!("it is not valid YAML: line {}: {problem}", error.marker().line())
+            let line = error.marker().line();
+            // A line without a valid key continues the previous one, so the parser may notice an odd character late.
+            let mut odd = redact::odd_character(self.text, line);
+            if odd.is_empty() && line > 1 {
+                odd = redact::odd_character(self.text, line - 1).replace("the line", "the line before it");
+            }
+            format!("it is not valid YAML: line {line}: {problem}{odd}")
         })
     }
 
