@@ -223,9 +223,8 @@ impl fmt::Display for TableName {
 
 /// Quotes text for a command that the user may copy.
 pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = text.starts_with(|first: char| first.is_alphanumeric() || "./".contains(first))
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "._-/".contains(it));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', "'\\''")) }
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
+    quoted.expect("only a zero byte cannot be quoted").into_owned()
 }
 
 #[cfg(test)]

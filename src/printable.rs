@@ -33,6 +33,11 @@ fn escape(text: &str, is_escaped: fn(char) -> bool) -> Cow<'_, str> {
     escaped.into()
 }
 
+/// Returns the options for wrapping text at spaces only, so that names, paths and flags stay whole.
+pub(crate) fn wrapping<'a>(width: usize) -> textwrap::Options<'a> {
+    textwrap::Options::new(width).break_words(false).word_splitter(textwrap::WordSplitter::NoHyphenation)
+}
+
 /// A writer that applies [`lines`]. Each write must consist of whole characters, as those of `write!` do.
 pub(crate) struct Printable<W>(pub W);
 

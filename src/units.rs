@@ -63,15 +63,7 @@ impl<'de> serde::Deserialize<'de> for Lsn {
 
 /// Formats a count with thousands separators, as in `1,234,567`.
 pub fn human_count(count: u64) -> String {
-    let digits = count.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
+    indicatif::HumanCount(count).to_string()
 }
 
 /// Formats a count with a noun, which gets a plural "s" unless the count is 1.

@@ -9,6 +9,7 @@ use super::problem::alternatives;
 use super::settings::columns::{DETECTED, NONE};
 use super::settings::{Kind, SETTINGS, Setting};
 use super::{Settings, kafka};
+use crate::printable;
 
 const HEAD: &str = "This file lists every setting of walpost. All settings are optional. A value in this file \
     overrides the default, a WALPOST_ variable overrides this file, and a flag overrides both.\n\
@@ -132,12 +133,5 @@ fn comment(text: &mut String, paragraphs: &str) {
 
 /// Breaks a paragraph into lines of at most `width` characters, each of which begins with `prefix`.
 pub(super) fn wrapped(paragraph: &str, prefix: &str, width: usize) -> String {
-    let mut lines: Vec<String> = Vec::new();
-    for word in paragraph.split_ascii_whitespace() {
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= width => line.extend([" ", word]),
-            _ => lines.push(format!("{prefix}{word}")),
-        }
-    }
-    lines.join("\n") + "\n"
+    textwrap::fill(paragraph, printable::wrapping(width).initial_indent(prefix).subsequent_indent(prefix)) + "\n"
 }

@@ -13,7 +13,6 @@
 //! already read, Postgres must have been restored, so the relay ends the session and begins a new epoch.
 
 use std::collections::HashSet;
-use std::ffi::CStr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -435,11 +434,7 @@ impl SessionStarter {
 
 /// Returns a unique name for this process, from its host, process id and start time.
 fn holder() -> String {
-    let mut name = [0_u8; 256];
-    // SAFETY: the call writes at most the given length, which leaves the last byte zero. If it fails, the name is
-    // empty.
-    unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len() - 1) };
-    let host = CStr::from_bytes_until_nul(&name).unwrap_or_default().to_string_lossy();
+    let host = whoami::hostname().unwrap_or_default();
     let started = UNIX_EPOCH.elapsed().unwrap_or_default();
     stored_state::holder::of_relay(&host, std::process::id(), started)
 }

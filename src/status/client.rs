@@ -1,19 +1,16 @@
 //! Requests the status of a running relay from its admin server, with TLS and a token if the settings specify them.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
-use std::pin::Pin;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use openssl::ssl::{Ssl, SslContext, SslMethod, SslVerifyMode};
+use base64::Engine as _;
+use curl::easy::{Easy, List};
 use openssl::x509::X509;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio_openssl::SslStream;
 
 use super::Status;
-use crate::config::{Http, SecretFileError};
+use crate::config::{Http, Secret, SecretFileError};
 use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
@@ -21,7 +18,10 @@ use crate::files::{TLS_BYTES_MAX, read_limited};
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A larger response cannot be from a relay.
-const ANSWER_BYTES_MAX: u64 = 4 << 20;
+const ANSWER_BYTES_MAX: usize = 4 << 20;
+
+/// libcurl's `CURLE_SSL_PINNEDPUBKEYNOTMATCH`, for which the crate has no predicate.
+const OTHER_KEY: u32 = 90;
 
 /// The response of a running relay to a request for `/status`.
 pub(crate) struct StatusResponse {
@@ -75,85 +75,93 @@ pub(crate) async fn request_status(http: &Http, within: Duration) -> Result<Stat
         });
     }
     let from = format!("{}://{address}", http.scheme());
-    let answer = match tokio::time::timeout(within, fetch(http, address, &from)).await {
-        Ok(answer) => answer?,
-        Err(_) => return Err(RequestError::Timeout(from, within)),
+    let request = {
+        let (http, from) = (http.clone(), from.clone());
+        move || fetch(&http, &from, within)
     };
-    // A TLS server responds to plain text with an alert, or with nothing.
-    if answer.is_empty() || answer.starts_with(&[0x15, 0x03]) {
-        return Err(RequestError::Closed(from));
-    }
+    let answer = tokio::task::spawn_blocking(request).await;
+    let (code, body) = answer.map_err(|error| RequestError::Unreachable(from.clone(), error.into()))??;
     let unexpected = |what: String| RequestError::Unexpected(from.clone(), what);
-    match parse_http(&String::from_utf8_lossy(&answer)) {
-        Some((200, body)) => {
-            let document = serde_json::from_str(body).map_err(|error| unexpected(error.to_string()))?;
-            let status = serde_json::from_str(body).map_err(|error| unexpected(error.to_string()))?;
+    match code {
+        200 => {
+            let document = serde_json::from_slice(&body).map_err(|error| unexpected(error.to_string()))?;
+            let status = serde_json::from_slice(&body).map_err(|error| unexpected(error.to_string()))?;
             Ok(StatusResponse { from, document, status })
         }
-        Some((401, _)) => Err(RequestError::Unauthorized(from)),
-        Some((code, _)) => Err(unexpected(format!("it responded with HTTP status {code}"))),
-        None => Err(unexpected("the response is not HTTP".to_owned())),
+        401 => Err(RequestError::Unauthorized(from)),
+        code => Err(unexpected(format!("it responded with HTTP status {code}"))),
     }
 }
 
-async fn fetch(http: &Http, address: SocketAddr, from: &str) -> Result<Vec<u8>, RequestError> {
+/// Returns the status code and the body of the response. It blocks for at most `within`.
+fn fetch(http: &Http, from: &str, within: Duration) -> Result<(u32, Vec<u8>), RequestError> {
     let token = http.token.as_ref().map(|token| token.read()).transpose();
     let token = token.map_err(|error| RequestError::Token(from.to_owned(), error))?;
-    let token = token.map(|token| format!("Authorization: Bearer {}\r\n", token.expose())).unwrap_or_default();
-    // With HTTP/1.0, the response ends when the connection closes, so no HTTP library is needed.
-    let request = format!("GET /status HTTP/1.0\r\nHost: {address}\r\n{token}Connection: close\r\n\r\n");
-    let unreachable = |error: io::Error| match error.kind() {
-        io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => RequestError::Closed(from.to_owned()),
-        _ => RequestError::Unreachable(from.to_owned(), error),
-    };
-    let stream = TcpStream::connect(address).await.map_err(unreachable)?;
-    match &http.tls_certificate {
-        None => exchange(stream, &request).await.map_err(unreachable),
-        Some(path) => {
-            let wrong = |why| RequestError::Certificate { from: from.to_owned(), path: path.clone(), why };
-            let pem = read_limited(path, TLS_BYTES_MAX).map_err(|error| wrong(error.to_string()))?;
-            let stream = handshake(stream, &pem).await.map_err(wrong)?;
-            exchange(stream, &request).await.map_err(unreachable)
+    let certificate = http.tls_certificate.as_deref();
+    let wrong_certificate =
+        |path: &Path, why| RequestError::Certificate { from: from.to_owned(), path: path.to_owned(), why };
+    let key = certificate.map(|path| pinned_key(path).map_err(|why| wrong_certificate(path, why))).transpose()?;
+    let mut curl = Easy::new();
+    get(&mut curl, &format!("{from}/status"), token.as_ref(), key.as_deref(), within).map_err(|error| {
+        let from = from.to_owned();
+        match certificate {
+            _ if error.is_operation_timedout() => RequestError::Timeout(from, within),
+            _ if error.is_couldnt_connect() => {
+                RequestError::Unreachable(from, io::Error::from_raw_os_error(curl.os_errno().unwrap_or_default()))
+            }
+            Some(path) if error.code() == OTHER_KEY => {
+                wrong_certificate(path, "it presented a different certificate".to_owned())
+            }
+            Some(path) if error.is_ssl_connect_error() => {
+                wrong_certificate(path, "the TLS handshake failed".to_owned())
+            }
+            // A relay with TLS closes a connection in plain text.
+            None if error.is_got_nothing() || error.is_recv_error() => RequestError::Closed(from),
+            _ if error.is_unsupported_protocol() => {
+                RequestError::Unexpected(from, "the response is not HTTP".to_owned())
+            }
+            _ => RequestError::Unexpected(from, error.description().to_owned()),
         }
+    })
+}
+
+fn get(
+    curl: &mut Easy,
+    url: &str,
+    token: Option<&Secret>,
+    key: Option<&str>,
+    within: Duration,
+) -> Result<(u32, Vec<u8>), curl::Error> {
+    curl.url(url)?;
+    curl.noproxy("*")?;
+    curl.timeout(within)?;
+    if let Some(key) = key {
+        // The certificate need not name the address that is used here, so its key is checked instead of its names.
+        curl.pinned_public_key(key)?;
+        curl.ssl_verify_peer(false)?;
+        curl.ssl_verify_host(false)?;
     }
-}
-
-async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) -> io::Result<Vec<u8>> {
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
-    Ok(answer)
-}
-
-/// Performs the TLS handshake. The certificate need not name the address that is used here, so instead of verifying the
-/// host name, this requires exactly the certificate in `pem`.
-async fn handshake(stream: TcpStream, pem: &[u8]) -> Result<SslStream<TcpStream>, String> {
-    let text = |error: openssl::error::ErrorStack| error.to_string();
-    let wanted = X509::from_pem(pem).map_err(text)?.to_der().map_err(text)?;
-    let mut context = SslContext::builder(SslMethod::tls_client()).map_err(text)?;
-    context.set_verify(SslVerifyMode::NONE);
-    let mut stream = SslStream::new(Ssl::new(&context.build()).map_err(text)?, stream).map_err(text)?;
-    Pin::new(&mut stream).connect().await.map_err(|error| format!("the TLS handshake failed ({error})"))?;
-    let shown = stream.ssl().peer_certificate().and_then(|shown| shown.to_der().ok());
-    if shown.as_ref() == Some(&wanted) { Ok(stream) } else { Err("it presented a different certificate".to_owned()) }
-}
-
-/// Splits a response into its status code and its body.
-fn parse_http(response: &str) -> Option<(u16, &str)> {
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    Some((head.strip_prefix("HTTP/1.")?.split_whitespace().nth(1)?.parse().ok()?, body.trim()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_response_is_parsed_into_status_code_and_body() {
-        let response = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 9\r\n\r\nstarting\n";
-        assert_eq!(parse_http(response), Some((503, "starting")));
-        assert_eq!(parse_http("HTTP/1.1 200 OK\r\n\r\n"), Some((200, "")));
-        assert_eq!(parse_http("SSH-2.0"), None);
-        assert_eq!(parse_http("HTTP/1.1 x\r\n\r\n"), None);
+    if let Some(token) = token {
+        let mut headers = List::new();
+        headers.append(&format!("Authorization: Bearer {}", token.expose()))?;
+        curl.http_headers(headers)?;
     }
+    let mut body = Vec::new();
+    let mut transfer = curl.transfer();
+    transfer.write_function(|bytes| {
+        body.extend_from_slice(bytes);
+        // A short write ends the transfer.
+        Ok(if body.len() <= ANSWER_BYTES_MAX { bytes.len() } else { 0 })
+    })?;
+    transfer.perform()?;
+    drop(transfer);
+    Ok((curl.response_code()?, body))
+}
+
+/// Returns the digest of a certificate's public key, in the form that curl expects.
+fn pinned_key(certificate: &Path) -> Result<String, String> {
+    let pem = read_limited(certificate, TLS_BYTES_MAX).map_err(|error| error.to_string())?;
+    let key = X509::from_pem(&pem).and_then(|certificate| certificate.public_key()?.public_key_to_der());
+    let digest = openssl::sha::sha256(&key.map_err(|error| error.to_string())?);
+    Ok(format!("sha256//{}", base64::engine::general_purpose::STANDARD.encode(digest)))
 }

@@ -223,12 +223,12 @@ fn all_numbers(page: &mut String, status: &Status) {
 }
 
 /// Renders the text between backticks as code.
-pub(super) fn with_code(escaped: &str) -> String {
+fn with_code(escaped: &str) -> String {
     let parts = escaped.split('`').enumerate();
     parts.map(|(index, part)| if index % 2 == 1 { format!("<code>{part}</code>") } else { part.to_owned() }).collect()
 }
 
-pub(super) fn escaped(text: &str) -> String {
+fn escaped(text: &str) -> String {
     printable::lines(text)
         .replace('&', "&amp;")
         .replace('<', "&lt;")

@@ -120,17 +120,9 @@ fn write_line(text: &str) -> io::Result<()> {
 
 /// Breaks text at its spaces. The first line begins with `label`, and the others are indented as far.
 fn wrapped(label: &str, text: &str) -> String {
-    let indent = label.chars().count();
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if indent + line.chars().count() + 1 + word.chars().count() <= WIDTH => {
-                *line += &format!(" {word}");
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    format!("{label}{}", lines.join(&format!("\n{:indent$}", "")))
+    let indent = " ".repeat(label.chars().count());
+    let text = Vec::from_iter(text.split_whitespace()).join(" ");
+    textwrap::fill(&text, crate::printable::wrapping(WIDTH).initial_indent(label).subsequent_indent(&indent))
 }
 
 /// The payload gets the width that the other columns leave.

@@ -4,10 +4,13 @@ use std::collections::HashSet;
 use std::io::Write;
 
 use serde::Serialize;
+use textwrap::WordSeparator;
+use textwrap::core::Word;
 
 use super::switch;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::admin::commands::TOOLS;
+use crate::printable;
 use crate::units::counted;
 
 /// The indentation of the paragraphs below the name of a check.
@@ -253,33 +256,29 @@ impl DoctorReport {
 
 /// Writes a paragraph below the name of a check. A command is never broken, so that it can be copied.
 fn wrap(label: &str, text: &str, width: usize, out: &mut (dyn Write + Send)) -> std::io::Result<()> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in unbreakable_parts(text) {
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < width => *line += &format!(" {word}"),
-            Some(_) => lines.push(format!("{:1$}{word}", "", INDENT + label.len())),
-            None => lines.push(format!("{:INDENT$}{label}{word}", "")),
-        }
+    if text.is_empty() {
+        return Ok(());
     }
-    lines.iter().try_for_each(|line| writeln!(out, "{line}"))
+    let (first, next) = (format!("{:INDENT$}{label}", ""), " ".repeat(INDENT + label.len()));
+    let options = printable::wrapping(width).initial_indent(&first).subsequent_indent(&next);
+    writeln!(out, "{}", textwrap::fill(text, options.word_separator(WordSeparator::Custom(unbreakable_parts))))
 }
 
 /// Splits a text at the spaces outside backticks. A command of Kafka's tools extends to the end of the text. It is found
 /// by the tool's name, because a remedy can come from the stored status of another process.
-fn unbreakable_parts(text: &str) -> Vec<String> {
-    let mut parts: Vec<String> = Vec::new();
-    if text.is_empty() {
-        return parts;
-    }
-    let mut is_in_command = false;
-    for word in text.split(' ') {
-        match parts.last_mut() {
-            Some(last) if is_in_command || last.matches('`').count() % 2 == 1 => *last += &format!(" {word}"),
-            _ => parts.push(word.to_owned()),
+fn unbreakable_parts(text: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
+    let mut parts = Vec::new();
+    let mut start = 0;
+    for (space, _) in text.match_indices(' ') {
+        let part = &text[start..=space];
+        let is_in_command = part.matches('`').count() % 2 == 1 || part.split(' ').any(|word| TOOLS.contains(&word));
+        if !is_in_command {
+            parts.push(part);
+            start = space + 1;
         }
-        is_in_command |= TOOLS.contains(&word);
     }
-    parts
+    parts.push(&text[start..]);
+    Box::new(parts.into_iter().map(Word::from))
 }
 
 fn distinct_lines<'a>(texts: impl Iterator<Item = &'a str>) -> String {

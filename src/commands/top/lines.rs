@@ -117,21 +117,17 @@ impl ScreenBuilder {
     /// narrow.
     fn hanging(&mut self, style: LineStyle, prefix: &str, text: &str) {
         let width = self.terminal.width.max(1);
-        let mut line = prefix.chars().collect::<Vec<_>>();
-        let indent = if line.len() <= width / 2 { line.len() } else { 0 };
-        let mut separator = None;
-        for word in with_whole_commands(text, width - indent).split_whitespace() {
-            // Only a word that is longer than a whole line is split.
-            for piece in word.chars().collect::<Vec<_>>().chunks(width - indent) {
-                if line.len() + usize::from(separator.is_some()) + piece.len() > width {
-                    self.continued.push(self.lines.len());
-                    self.add(style, &String::from_iter(std::mem::replace(&mut line, vec![' '; indent])));
-                    separator = None;
-                }
-                line.extend(separator.replace(' ').iter().chain(piece));
+        let length = prefix.chars().count();
+        let indent = " ".repeat(if length <= width / 2 { length } else { 0 });
+        let text = Vec::from_iter(with_whole_commands(text, width - indent.len()).split_whitespace()).join(" ");
+        // Only a word that is longer than a whole line is split.
+        let options = printable::wrapping(width).break_words(true).initial_indent(prefix).subsequent_indent(&indent);
+        for (number, line) in textwrap::wrap(&text, options).iter().enumerate() {
+            if number > 0 {
+                self.continued.push(self.lines.len() - 1);
             }
+            self.add(style, line);
         }
-        self.add(style, &String::from_iter(line));
     }
 
     fn relay(&mut self, status: &Status, from: &str) {

@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 
 use toml::Value;
 
+use crate::printable;
+
 const WIDTH: usize = 110;
 /// The order of the sections. The empty name stands for the top-level settings.
 const SECTIONS: [&str; 9] =
@@ -132,20 +134,9 @@ fn notes(title: &str, notes: &[String], text: &mut String) {
 
 /// Wraps `note` into comment lines. Control characters are removed, so that they cannot end a comment.
 fn comment(first: &str, next: &str, note: &str, text: &mut String) {
-    let mut line = String::new();
-    for word in
-        note.split(|character: char| character.is_whitespace() || character.is_control()).filter(|it| !it.is_empty())
-    {
-        if line.is_empty() {
-            line = format!("{first}{word}");
-        } else if line.len() + word.len() >= WIDTH {
-            let _ = writeln!(text, "{line}");
-            line = format!("{next}{word}");
-        } else {
-            line = format!("{line} {word}");
-        }
-    }
-    if !line.is_empty() {
-        let _ = writeln!(text, "{line}");
+    let note = Vec::from_iter(note.replace(char::is_control, " ").split_whitespace()).join(" ");
+    if !note.is_empty() {
+        let options = printable::wrapping(WIDTH).initial_indent(first).subsequent_indent(next);
+        let _ = writeln!(text, "{}", textwrap::fill(&note, options));
     }
 }

@@ -38,26 +38,7 @@ pub(crate) fn murmur2(key: &[u8]) -> u32 {
 
 /// Computes zlib's CRC-32, which librdkafka's partitioners `consistent` and `consistent_random` (its default) use.
 pub(crate) fn crc32(key: &[u8]) -> u32 {
-    const TABLE: [u32; 256] = crc32_table();
-    let step = |crc: u32, byte: &u8| TABLE[usize::from(crc as u8 ^ byte)] ^ crc >> 8;
-    !key.iter().fold(u32::MAX, step)
-}
-
-const fn crc32_table() -> [u32; 256] {
-    const POLYNOMIAL: u32 = 0xedb8_8320;
-    let mut table = [0; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        let mut crc = byte as u32;
-        let mut bit = 0;
-        while bit < 8 {
-            crc = if crc & 1 == 1 { POLYNOMIAL ^ crc >> 1 } else { crc >> 1 };
-            bit += 1;
-        }
-        table[byte] = crc;
-        byte += 1;
-    }
-    table
+    crc32fast::hash(key)
 }
 
 /// Computes the absolute value of the signed 32-bit FNV-1a hash, as Sarama's default and librdkafka's `fnv1a` do.
