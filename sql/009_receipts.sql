@@ -43,7 +43,7 @@ CREATE TABLE IF NOT EXISTS walpost.definitions (
     PRIMARY KEY (outbox, table_name)
 );
 
--- Version 0.2.0 needs the first index after a rollback. The second finds the undecided messages.
+-- The first index returns the parked messages in their order, and the second finds the undecided ones.
 CREATE INDEX IF NOT EXISTS parked_messages_order
     ON walpost.parked_messages (slot_name, system_identifier, commit_lsn, ordinal, id);
 CREATE INDEX IF NOT EXISTS parked_messages_undecided ON walpost.parked_messages (slot_name) WHERE state = 'parked';

@@ -96,9 +96,3 @@ CASE WHEN starts_with(obj_description(c.oid, 'pg_class'), 'walpost: a partition 
                                AND bound[4]::timestamptz = bound[2]::timestamptz + interval '24 h') IS TRUE) kind (is_day)
          WHERE i.inhparent = c.oid)
      ELSE false END
-
--- name: has_outdated_function
--- Returns whether release 0.6.0 has installed a function. Its functions require the table's comment, and leave new
--- partitions open. $1 the function's name.
-SELECT EXISTS (SELECT FROM pg_proc p JOIN pg_namespace n ON n.oid = p.pronamespace
-               WHERE n.nspname = 'walpost' AND p.proname = $1::text::name AND strpos(p.prosrc, 'relforcerowsecurity') = 0)

@@ -14,11 +14,7 @@ SELECT jsonb_build_object(
                 WHERE d.adrelid = c.oid AND d.adnum = a.attnum AND a.attgenerated = ''),
     'values_are_spread', (
         SELECT count(DISTINCT left(bound, 2)) > 32 FROM pg_stats s, unnest(s.histogram_bounds::text::text[]) bound
-        WHERE s.schemaname = n.nspname AND s.tablename = c.relname AND s.attname = a.attname),
-    'record_is_random', EXISTS (
-        SELECT FROM pg_proc p JOIN pg_namespace own ON own.oid = p.pronamespace
-        WHERE own.nspname = 'walpost' AND p.proname = 'record' AND strpos(p.prosrc, quote_ident(c.relname) || ' (') > 0
-          AND strpos(p.prosrc, 'COALESCE(message_id, pg_catalog.gen_random_uuid())') > 0))::text
+        WHERE s.schemaname = n.nspname AND s.tablename = c.relname AND s.attname = a.attname))::text
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
 JOIN pg_attribute a ON a.attrelid = c.oid AND a.attname = $2::text AND a.atttypid = 'uuid'::regtype

@@ -21,8 +21,6 @@ pub(crate) struct IndexedUuid {
     default: Option<String>,
     /// Whether the planner's statistics show values from the whole range of UUIDs.
     values_are_spread: bool,
-    /// Whether `walpost.record()` inserts random ids into this table, as it did up to version 0.4.0.
-    pub record_is_random: bool,
 }
 
 impl IndexedUuid {

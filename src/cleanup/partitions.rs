@@ -88,9 +88,6 @@ async fn create(session: &SqlSession, table: &TableFacts) -> Fallible<Option<Dia
         Err(error) if error.is_lock_timeout() => {
             Ok(Some(Diagnosis::new(error.text(), "end the transaction that has locked the table")))
         }
-        Err(error) if days::has_outdated_functions(session, table).await? => {
-            Ok(Some(Diagnosis::new(error.text(), days::remedy())))
-        }
         Err(error) => Ok(Some(Diagnosis::new(
             error.text(),
             "correct this error as the owner of the table, and the relay tries again",

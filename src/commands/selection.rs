@@ -33,10 +33,10 @@ pub struct SelectionArgs {
     #[arg(long = "key", value_name = "KEY", allow_hyphen_values = true)]
     pub keys: Vec<String>,
     /// Select the row with this message id, which its record has in the header id; can be repeated
-    #[arg(long = "message-id", alias = "message", value_name = "ID")]
+    #[arg(long = "message-id", value_name = "ID")]
     pub message_ids: Vec<String>,
     /// Select the row with this value in its column id, or a range of ids such as 100..200
-    #[arg(long = "id", alias = "ids", value_name = "ID", value_parser = ids)]
+    #[arg(long = "id", value_name = "ID", value_parser = ids)]
     pub ids: Option<RowIds>,
     /// Select the rows with this aggregate_type
     #[arg(long = "type", value_name = "TYPE")]

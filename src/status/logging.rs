@@ -30,40 +30,6 @@ const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// How long an exiting process waits for its last lines to be written.
 const FLUSH_WITHIN: Duration = Duration::from_secs(1);
 
-/// Maps the former paths of renamed modules to their current paths, so that existing log filters keep working. Add an
-/// entry whenever you rename a module that logs. The first match applies, so a longer path must precede its prefix.
-const MOVED_MODULES: &[(&str, &str)] = &[
-    ("ack", "relay::ack"),
-    ("cli", "commands::cli"),
-    ("kafka::admin_client", "kafka::admin::client"),
-    ("kafka::producer", "kafka::librdkafka"),
-    ("kafka::read_back", "kafka::reading::read_back"),
-    ("kafka::sink::pool_sizer", "kafka::sink::pool::sizer"),
-    ("kafka::tail", "kafka::reading::read_back"),
-    ("outbox", "message::outbox"),
-    ("parking", "store::parked_queues"),
-    ("postgres::control", "relay::control"),
-    ("relay::republish", "relay::table_publisher"),
-    ("router", "message::router"),
-    ("sink::kafka::healing", "kafka::sink::failures"),
-    ("sink::desk", "kafka::admin::client"),
-    ("sink::kafka", "kafka::sink"),
-    ("sink::tail", "kafka::reading::read_back"),
-    ("sink::topics", "kafka::sink::topics"),
-    ("sink", "kafka"),
-    ("source", "postgres::replication"),
-    ("store::parking", "store::parked_queues"),
-    ("telemetry", "status"),
-];
-
-/// The modules that have left `commands`, by their former and their current paths. A log filter that selected the
-/// former path also selects the current one.
-const EXTRACTED_MODULES: &[(&str, &str)] = &[
-    ("walpost::commands::recover", "walpost::recovery"),
-    ("walpost::commands::run::cleanup", "walpost::cleanup"),
-    ("walpost::commands::slot_admin", "walpost::operations::slot_admin"),
-];
-
 /// The reasons why logging could not be started.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoggingError {
@@ -137,35 +103,8 @@ pub(crate) fn parse_filter(level: &str) -> Result<EnvFilter, LoggingError> {
     let builder = EnvFilter::builder();
     let builder = if level.trim().is_empty() { builder.with_default_directive(default) } else { builder };
     // `EnvFilter` does not accept a space after a comma.
-    let directives: Vec<String> = level.split(',').map(str::trim).map(with_current_path).collect();
-    let parsed = builder.parse([for_extracted_modules(&directives), directives].concat().join(","));
+    let parsed = builder.parse(Vec::from_iter(level.split(',').map(str::trim)).join(","));
     parsed.map_err(|source| LoggingError::Filter { level: level.to_owned(), source })
-}
-
-fn with_current_path(directive: &str) -> String {
-    let moved = MOVED_MODULES.iter().find_map(|(old, new)| {
-        let rest = directive.strip_prefix("walpost::")?.strip_prefix(old)?;
-        Some(format!("walpost::{new}{rest}"))
-    });
-    moved.unwrap_or_else(|| directive.to_owned())
-}
-
-/// Returns the directives that apply the given ones to [`EXTRACTED_MODULES`]. Of two with the same target, the later one
-/// takes precedence, so those that were more specific come last.
-fn for_extracted_modules(directives: &[String]) -> Vec<String> {
-    let mut given = Vec::from_iter(directives.iter().map(|it| it.split_at(it.find(['=', '[']).unwrap_or(it.len()))));
-    given.sort_by_key(|(target, _)| target.len());
-    let mut added = Vec::new();
-    for (target, level) in given {
-        for (former, current) in EXTRACTED_MODULES {
-            if let Some(child) = target.strip_prefix(former) {
-                added.push(format!("{current}{child}{level}"));
-            } else if former.starts_with(target) && !current.starts_with(target) {
-                added.push(format!("{current}{level}"));
-            }
-        }
-    }
-    added
 }
 
 fn subscriber(
@@ -393,65 +332,6 @@ mod tests {
             queue.push(b"line\n");
             queue.flush(SOON);
             assert_eq!(queue.lock().bytes, 0);
-        }
-    }
-
-    #[test]
-    fn a_released_module_path_selects_the_renamed_module() {
-        let enabled = |level| {
-            let subscriber = tracing_subscriber::registry().with(parse_filter(level).unwrap());
-            tracing::subscriber::with_default(subscriber, || {
-                [
-                    tracing::enabled!(target: "walpost::kafka::librdkafka", tracing::Level::DEBUG),
-                    tracing::enabled!(target: "walpost::postgres::replication::stream", tracing::Level::DEBUG),
-                    tracing::enabled!(tracing::Level::DEBUG),
-                ]
-            })
-        };
-        assert_eq!(enabled("info, walpost::sink=debug"), [true, false, false]);
-        assert_eq!(enabled("walpost::source::stream"), [false, true, false]);
-        assert_eq!(enabled("debug,walpost::telemetry=off"), [true, true, false]);
-        assert_eq!(enabled("walpost::kafka=debug"), [true, false, false]);
-    }
-
-    #[test]
-    fn both_former_paths_of_the_read_back_select_it() {
-        for former in ["walpost::kafka::tail", "walpost::sink::tail"] {
-            assert_eq!(with_current_path(&format!("{former}=debug")), "walpost::kafka::reading::read_back=debug");
-            assert_eq!(
-                with_current_path(&format!("{former}::backwards")),
-                "walpost::kafka::reading::read_back::backwards"
-            );
-        }
-    }
-
-    #[test]
-    fn no_moved_module_is_hidden_by_an_earlier_entry() {
-        for (former, current) in MOVED_MODULES {
-            assert_eq!(with_current_path(&format!("walpost::{former}=debug")), format!("walpost::{current}=debug"));
-        }
-    }
-
-    #[test]
-    fn a_filter_for_a_command_selects_the_modules_that_have_left_it() {
-        let filter = "info,walpost::commands::run=debug,walpost::commands=off,walpost::commands::recover::plan=warn";
-        let filter = parse_filter(filter).unwrap().to_string();
-        let added = Vec::from_iter(filter.split(',').filter(|directive| !directive.contains("commands")));
-        let expected = [
-            "walpost::operations::slot_admin=off",
-            "walpost::recovery::plan=warn",
-            "walpost::recovery=off",
-            "walpost::cleanup=debug",
-            "info",
-        ];
-        assert_eq!(added, expected);
-    }
-
-    #[test]
-    fn every_moved_module_exists() {
-        for (_, module) in MOVED_MODULES {
-            let path = std::path::Path::new("src").join(module.replace("::", "/"));
-            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{module}");
         }
     }
 

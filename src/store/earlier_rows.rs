@@ -2,7 +2,7 @@
 //! of the key of each row that predates walpost.
 //!
 //! The list lets the horizon cover the rows that such a release published without receipts. It is left unchanged, so
-//! that it also covers the rows that this release publishes after a rollback.
+//! that it also covers the rows that this release publishes during a rolling update.
 
 use crate::catalog::TableFacts;
 use crate::message::outbox::{Field, Mapping};

@@ -158,12 +158,6 @@ pub(crate) async fn is_by_day(client: &Client, table: &TableFacts) -> Result<boo
     Ok(supplier(client, table).await? == Some(Supplier::Walpost))
 }
 
-/// Returns whether the owner's functions must be installed again.
-pub(crate) async fn has_outdated_functions(client: &Client, table: &TableFacts) -> Result<bool, QueryError> {
-    let name = DayFunction::Create.name(&table.sql());
-    query::read(client, "the functions of schema walpost").one(statement!(days, has_outdated_function), &[&name]).await
-}
-
 /// Returns the qualified names of all partitions.
 pub(crate) async fn partitions(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
     query::read(client, &table.sql()).all(statement!(days, partitions), &[&table.oid]).await

@@ -1,6 +1,6 @@
 //! What was released keeps working: each line of `tests/fixtures/released_interface.txt` is something that the program
-//! must still offer. The file only grows. After adding a command, flag, setting, metric, field or table, run this test
-//! with `WALPOST_TEST_ADD=1`: it adds the new lines, and never removes one.
+//! must still offer. After adding a command, flag, setting, metric, field or table, run this test with
+//! `WALPOST_TEST_ADD=1`, which adds the new lines. Delete a line only together with an upgrade step in the changelog.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -32,7 +32,7 @@ fn the_released_interface_is_still_offered() {
         .filter(|line| !line.is_empty())
         .collect();
     let gone: Vec<&String> = released.difference(&offered).collect();
-    assert!(gone.is_empty(), "released, and not offered any more; keep the old name as an alias:\n{gone:#?}");
+    assert!(gone.is_empty(), "released, and not offered any more; restore it, or add an upgrade step:\n{gone:#?}");
     let new: Vec<&String> = offered.difference(&released).collect();
     if std::env::var_os("WALPOST_TEST_ADD").is_some() {
         let text = released.union(&offered).fold(String::new(), |text, line| text + line + "\n");

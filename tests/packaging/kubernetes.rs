@@ -1,7 +1,7 @@
 //! Installs the chart with Helm on a real API server with the real controllers. `make packaging` runs these tests.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
@@ -12,17 +12,6 @@ use super::cluster::{Namespace, free_ports, wait_some};
 use super::{output, repository, said, walpost};
 
 const IMAGE: &str = "--set image.repository=registry.example/walpost";
-
-/// The commit of chart 0.1.0.
-const FIRST_RELEASE: &str = "715cab0";
-
-fn first_chart(folder: &Path) -> PathBuf {
-    let archive = folder.join("chart.tar");
-    let mut git = Command::new("git");
-    said(git.args(["archive", FIRST_RELEASE, "deploy/helm/walpost", "-o"]).arg(&archive).current_dir(repository()));
-    said(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(folder));
-    folder.join("deploy/helm/walpost")
-}
 
 /// Writes a chart `shop` that depends on `walpost` under each alias.
 fn parent_chart(folder: &Path, walpost: &Path, aliases: &[&str]) {
@@ -81,38 +70,6 @@ fn a_rolling_update_keeps_the_old_pod_until_the_new_one_is_ready() {
         namespace.get("pods")["items"][0]["spec"]["containers"][0]["image"],
         "registry.example/walpost:20261225"
     );
-}
-
-#[test]
-#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
-fn an_installation_of_the_first_chart_keeps_its_names_and_is_rolled() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let first = first_chart(folder.path());
-    for (name, values) in [("reused-values", "--reuse-values"), ("new-defaults", "--reset-values --set replicas=1")] {
-        let namespace = Namespace::create(name);
-        said(namespace.helm("install orders --set replicas=1").arg(&first));
-        let old = only_pod_ready(&namespace, "orders");
-        said(namespace.helm(&format!("upgrade orders {values} --set image.tag=next")).arg(chart()));
-        assert_eq!(namespace.names("deployments"), ["orders"]);
-        assert_rolls_without_a_gap(&namespace, "orders", &old);
-        said(namespace.helm("upgrade orders --reuse-values --set shards=2").arg(chart()));
-        said(namespace.helm("upgrade orders --reuse-values --set image.repository=other").arg(chart()));
-        assert_eq!(namespace.names("deployments"), ["orders-shard-0", "orders-shard-1"]);
-    }
-}
-
-#[test]
-#[ignore = "starts a Kubernetes control plane; run with `make packaging`"]
-fn a_subchart_of_the_first_release_upgrades_and_gets_a_sibling() {
-    let (namespace, folder) = (Namespace::create("old-subchart"), tempfile::tempdir().expect("a folder"));
-    let parent = folder.path().join("shop");
-    parent_chart(&parent, &first_chart(folder.path()), &["orders"]);
-    said(namespace.helm("install shop").arg(&parent));
-    parent_chart(&parent, &chart(), &["orders", "billing"]);
-    said(namespace.helm("upgrade shop --set orders.image.repository=a,billing.image.repository=b").arg(&parent));
-    assert_eq!(namespace.names("deployments"), ["shop", "shop-billing"]);
-    wait_some("the pods of the sibling", || (selected(&namespace, "shop-billing").len() == 2).then_some(()));
-    assert!(selected(&namespace, "shop").iter().all(|pod| !pod.starts_with("shop-billing")));
 }
 
 #[test]

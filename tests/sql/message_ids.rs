@@ -42,8 +42,7 @@ async fn every_table_with_a_default_gets_time_ordered_ids() {
 #[tokio::test]
 async fn doctor_names_each_source_of_random_ids_and_its_remedies_work() {
     let database = TestDatabase::new("random_ids").await;
-    let install = || SetupArgs { install: vec![OptionalObject::Record], ..create_table() };
-    database.setup(install()).await;
+    database.setup(SetupArgs { install: vec![OptionalObject::Record], ..create_table() }).await;
     database.sql("ALTER TABLE outbox_messages ALTER message_id SET DEFAULT gen_random_uuid()").await;
     assert_eq!(warning(&database).await, None, "the table is small");
 
@@ -54,14 +53,6 @@ async fn doctor_names_each_source_of_random_ids_and_its_remedies_work() {
     let insert = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type) VALUES ('a', 'b', 'c') \
                   RETURNING message_id::text";
     assert_time_ordered(&database, insert).await;
-
-    let function = database.one("SELECT pg_get_functiondef('walpost.record'::regproc)").await;
-    let (start, rest) = function.split_once("message_id := ").unwrap();
-    let (_, end) = rest.split_once(';').unwrap();
-    database.sql(&format!("{start}message_id := COALESCE(message_id, pg_catalog.gen_random_uuid());{end}")).await;
-    assert!(warning(&database).await.expect("a warning about the function").remedy.contains("--install record"));
-    database.setup(install()).await;
-    assert_eq!(warning(&database).await, None);
     assert_time_ordered(&database, "SELECT walpost.record('a', 'b', 'c', '1')::text").await;
 
     database.sql("ALTER TABLE outbox_messages ALTER message_id DROP DEFAULT").await;

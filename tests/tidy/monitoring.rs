@@ -197,17 +197,6 @@ fn anchor(heading: &str) -> String {
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-/// The anchors to which released alert rules and status pages link. Entries are never removed, because those outlive an
-/// upgrade. The links in messages may change, because each release installs its own manual.
-const RELEASED_LINKS: &str = "tests/tidy/released_links.txt";
-
-#[test]
-fn released_links_still_resolve() {
-    let links = RepositoryFile::read(RELEASED_LINKS).text;
-    let broken = links.lines().filter(|link| !resolves(link)).map(str::to_owned);
-    assert_no_violations("the manual keeps each anchor that a release links to:", broken.collect());
-}
-
 #[test]
 fn links_in_messages_resolve() {
     let is_in_link = |character: char| character.is_ascii_alphanumeric() || "/.#_-".contains(character);

@@ -3,8 +3,7 @@
 # A parent chart can use this value as `condition: walpost.enabled`. This chart ignores it.
 enabled: true
 
-# Objects are named RELEASE-walpost, or RELEASE-ALIAS in a subchart. An installation that was created with version 0.1.0
-# of the chart keeps the name RELEASE.
+# Objects are named RELEASE-walpost, or RELEASE-ALIAS in a subchart.
 nameOverride: ""
 fullnameOverride: ""
 

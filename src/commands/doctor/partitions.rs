@@ -42,10 +42,9 @@ fn settings_of(outbox: &Outbox, facts: &TableFacts) -> Table {
 async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Result<CheckResult, QueryError> {
     let name = facts.sql();
     let supply = PartitionSupply::read(session, facts).await?;
-    let denied = role_with(session, facts, DayFunction::Create, PartitionAccess::Denied).await?;
-    let outdated = role_with_outdated_functions(session, facts).await?;
+    let denied = denied_role(session, facts, DayFunction::Create).await?;
     if supply.is_short() {
-        let remedy = match denied.as_ref().or(outdated.as_ref()) {
+        let remedy = match &denied {
             Some(role) => grant_remedy(role),
             None => {
                 "run `walpost setup`, which creates the partitions or prints why it cannot, and keep a relay running"
@@ -64,39 +63,26 @@ async fn check(session: &SqlSession, table: &Table, facts: &TableFacts) -> Resul
             grant_remedy(&role),
         ));
     }
-    if let Some(role) = outdated {
-        let saw = format!("{lasts}, but an earlier release has installed the functions that create more");
-        let why = "they fail if the table's comment changes, and do not give new partitions the outbox's protection";
-        return Ok(CheckResult::warn(NAME, saw, why, grant_remedy(&role)));
-    }
     let is_pruned = table.own.prune.older_than.is_some() || table.is_pruned_by_relay();
-    if is_pruned && let Some(role) = role_with(session, facts, DayFunction::Drop, PartitionAccess::Denied).await? {
+    if is_pruned && let Some(role) = denied_role(session, facts, DayFunction::Drop).await? {
         let saw = format!("role {role} may not drop the old partitions of {name}");
         return Ok(CheckResult::warn(NAME, saw, "published rows accumulate", grant_remedy(&role)));
     }
     Ok(CheckResult::ok(NAME, lasts))
 }
 
-/// Returns one of the relay's roles that has this access.
-async fn role_with(
+/// Returns one of the relay's roles that may not do what the function does.
+async fn denied_role(
     session: &SqlSession,
     table: &TableFacts,
     function: DayFunction,
-    access: PartitionAccess,
 ) -> Result<Option<String>, QueryError> {
     for role in days::relay_roles(session, table).await? {
-        if days::access(session, table, function, Some(&role)).await? == access {
+        if days::access(session, table, function, Some(&role)).await? == PartitionAccess::Denied {
             return Ok(Some(role));
         }
     }
     Ok(None)
-}
-
-async fn role_with_outdated_functions(session: &SqlSession, table: &TableFacts) -> Result<Option<String>, QueryError> {
-    if !days::has_outdated_functions(session, table).await? {
-        return Ok(None);
-    }
-    role_with(session, table, DayFunction::Create, PartitionAccess::Function).await
 }
 
 fn grant_remedy(role: &str) -> String {

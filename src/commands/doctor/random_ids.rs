@@ -30,22 +30,16 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
 }
 
 fn check(table: &str, column: &str, indexed: &IndexedUuid) -> Option<CheckResult> {
-    let mut steps = Vec::new();
-    if indexed.record_is_random {
-        steps.push("run `walpost setup --install record`, which updates walpost.record()".to_owned());
+    if !indexed.has_random_default() && !indexed.gets_random_values() {
+        return None;
     }
-    if indexed.has_random_default() || indexed.gets_random_values() {
-        steps.push("wherever the application generates the ids, let it generate UUIDs of version 7".to_owned());
-    }
+    let mut steps = vec!["wherever the application generates the ids, let it generate UUIDs of version 7".to_owned()];
     if indexed.has_random_default() {
         steps.push(format!(
             "give new rows time-ordered ids, which changes no existing row:\nBEGIN;\n{}ALTER TABLE {table} ALTER COLUMN \
              {column} SET DEFAULT {TIME_ORDERED_UUID};\nCOMMIT;",
             lock_briefly(table, "ACCESS EXCLUSIVE")
         ));
-    }
-    if steps.is_empty() {
-        return None;
     }
     let saw = format!("the index {} receives random UUIDs from the column {column}", indexed.index);
     Some(if indexed.rows < COSTLY_FROM_ROWS {

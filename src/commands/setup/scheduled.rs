@@ -107,12 +107,14 @@ async fn check(client: Option<&Client>, outbox: &Outbox, facts: &TableFacts, nam
             "give the outbox a shorter name",
         );
     }
-    if let Some(entry) = outbox.list.entry_of(&facts.schema, &name.name) {
-        let setting = &outbox.list.entries()[entry].settings.name;
-        let kind = if outbox.list.is_pattern(entry) { "pattern" } else { "section" };
+    // A pattern never selects a table of scheduled events.
+    if let Some(entry) = outbox.list.entry_of(&facts.schema, &name.name)
+        && !outbox.list.is_pattern(entry)
+    {
+        let section = &outbox.list.entries()[entry].settings.name;
         return refuse(
-            format!("the {kind} {setting} matches {name}, whose rows an earlier release would publish at once"),
-            format!("change the {kind} so that it does not match that name"),
+            format!("the section {section} names {name}, whose rows would then be published at once"),
+            "remove that section",
         );
     }
     if let Some(column) = facts.column("available_at")

@@ -102,7 +102,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
             details.source = SourceRow::of(row, message.value.as_ref());
         }
         details.timestamp = timestamp;
-        if !follows_key || timestamp.is_some() || details.source.is_some() {
+        if !follows_key {
             details.partition_hash = Some(partition_hash);
         }
         let large_row = self.window.kept.large.remove(&ticket);

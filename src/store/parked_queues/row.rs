@@ -20,11 +20,10 @@ pub enum ParkedRow {
     Record(Box<RecordDetails>),
 }
 
-/// The optional parts of a parked record. Earlier releases read the first two fields by position, so the order must not
-/// change.
+/// The optional parts of a parked record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordDetails {
-    /// It is set if it cannot be computed from the key. Earlier releases also require it with `timestamp` or `source`.
+    /// It is set if it cannot be computed from the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub partition_hash: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -35,7 +34,7 @@ pub struct RecordDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceRow>,
     /// Whether the record comes from the stream and only waits for its topic. This field must be the last one (see
-    /// [`DEFERRED_END`](crate::stored_state::parked::DEFERRED_END)). Earlier releases ignore it.
+    /// [`DEFERRED_END`](crate::stored_state::parked::DEFERRED_END)).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deferred: bool,
 }

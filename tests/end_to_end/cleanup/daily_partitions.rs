@@ -81,14 +81,6 @@ fn a_shortage_is_announced_with_its_time_until_the_owner_grants_the_functions_sl
     let mut outbox = installed(&postgres);
     let check =
         |outbox: &ShortPayloadOutbox| outbox.walpost("doctor --json").output(seconds(60)).check("table.partitions");
-    // Release 0.6.0 has installed a function that depends on the comment.
-    let function = outbox.sql.value(&format!("select oid::regproc {FUNCTIONS}"));
-    outbox.sql.execute(&format!(
-        "create or replace function {function}() returns void security definer language sql as 'select'"
-    ));
-    let advice = check(&outbox);
-    assert!(advice.saw.contains("earlier release") && advice.remedy.contains("--grants relay"), "{advice:?}");
-    // The releases before it have installed no function.
     outbox.sql.execute(&outbox.sql.value(&format!("select 'drop function ' || oid::regproc {FUNCTIONS}")));
     let advice = check(log_in(&mut outbox, &postgres, "owner"));
     assert!(advice.outcome == "warn" && advice.remedy.contains("`walpost setup --grants relay`"), "{advice:?}");

@@ -48,7 +48,7 @@ fn the_row_filter_applies_to_the_values_at_the_insert() {
     relay.stop();
 
     // The mark that walpost sets does not hide rows from `replay` and `prune`.
-    assert_eq!(outbox.run("replay --ids 2..3 --dry-run --json").json()["would_publish"], 2);
+    assert_eq!(outbox.run("replay --id 2..3 --dry-run --json").json()["would_publish"], 2);
     assert_eq!(outbox.run("prune --older-than 1d --yes --json").json()["deleted"], 2);
     assert_eq!((&*outbox.in_table("true"), receipts(&outbox)), ("draft", 0));
 

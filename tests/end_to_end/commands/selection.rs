@@ -35,8 +35,8 @@ fn the_three_commands_have_the_same_options_slow() {
         publish(&outbox);
         for (options, rows) in [
             ("--key 0 --key 1", 4),
-            ("--message 2 --message-id 5", 2),
-            ("--ids 2..5 --type 1", 2),
+            ("--message-id 2 --message-id 5", 2),
+            ("--id 2..5 --type 1", 2),
             ("--since 100h --until 30h", 3),
             ("--older-than 100h --id 6", 1),
         ] {

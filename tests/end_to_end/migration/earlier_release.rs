@@ -1,15 +1,14 @@
-//! A database that an earlier release has set up works with this one, and with the earlier one again afterwards.
+//! A database that an earlier release has set up works with this one after `walpost setup`, and the last release can run
+//! beside this one during a rolling update.
 
 mod state_of_0_4;
 mod stored_state;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use kit::*;
 
-use crate::cleanup::ring;
 use crate::parking::deferral;
-use crate::scheduled;
 
 const UNMARKED: &str = "published_at is null";
 
@@ -23,6 +22,10 @@ fn releases_since(commit: &str) -> Vec<PathBuf> {
 
 fn release(commit: &str) -> PathBuf {
     releases_since(commit).remove(0)
+}
+
+fn last_release() -> PathBuf {
+    releases_since("715cab0").pop().expect("a release")
 }
 
 fn uuid_outbox(postgres: &Postgres) -> ShortPayloadOutbox {
@@ -50,15 +53,15 @@ fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn each_release_runs_beside_this_one_and_takes_over_again() {
+fn this_release_takes_over_from_each_earlier_one() {
+    let with_current_format = releases_since("9be9139");
     for release in releases_since("715cab0") {
         println!("{}", release.display());
-        run_side_by_side(release);
+        take_over(&release, with_current_format.contains(&release));
     }
 }
 
-fn run_side_by_side(previous: PathBuf) {
-    let previous = Some(previous);
+fn take_over(previous: &Path, has_current_format: bool) {
     let postgres = Postgres::start_major(MAJOR);
     for (has_uuid, setup) in
         [(false, "setup"), (true, "setup"), (false, "setup --shards 2"), (true, "setup --shards 2")]
@@ -68,7 +71,7 @@ fn run_side_by_side(previous: PathBuf) {
         } else {
             ShortPayloadOutbox::new(&postgres, "published_at timestamptz")
         };
-        outbox.use_program(previous.clone());
+        outbox.use_program(Some(previous.to_owned()));
         outbox.add("earlier");
         outbox.run(setup);
         let relay = outbox.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
@@ -86,6 +89,11 @@ fn run_side_by_side(previous: PathBuf) {
         // The new release stands by, and takes over with a backlog and a parked message.
         outbox.use_program(None);
         let new = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
+        if !has_current_format {
+            new.wait_log("has an earlier format", seconds(40));
+            assert!(!new.readyz().0, "a rolling update must halt");
+            outbox.run("setup");
+        }
         new.wait_state("standby", seconds(40));
         outbox.add("beside");
         outbox.wait_horizon();
@@ -101,64 +109,76 @@ fn run_side_by_side(previous: PathBuf) {
             outbox.sql.grow_wal();
             outbox.in_table(UNMARKED) == "earlier"
         });
-        outbox.sql.execute("insert into outbox_messages (aggregate_id, payload) values (null, 'keyless')");
         outbox.wait_horizon();
-        assert!(outbox.records().iter().all(|record| record.header("eventType").is_none()));
-
-        // The previous release takes over again.
-        outbox.sql.execute("alter table outbox_messages drop type");
-        outbox.use_program(previous.clone());
-        let old = outbox.set("ON_NULL_KEY", "allow").walpost("run").spawn();
-        old.wait_state("standby", seconds(40));
         new.stop();
-        outbox.add("back");
-        outbox.wait_in_table(UNMARKED, "earlier keyless");
-        outbox.run("parked retry --all");
-        outbox.wait_in_table(UNMARKED, "earlier");
-        outbox.wait_horizon();
-        old.stop();
-
-        outbox.use_program(None);
+        assert!(outbox.records().iter().all(|record| record.header("eventType").is_none()));
         outbox.run("prune --older-than 1d --yes");
         assert_eq!(outbox.in_table("true"), "earlier", "{setup}");
-        assert_eq!(outbox.published(), "marked unmarked beside backlog large back keyless", "{setup}");
+        assert_eq!(outbox.published(), "marked unmarked beside backlog large", "{setup}");
     }
 }
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn either_release_completes_the_recovery_of_the_other() {
-    for release in releases_since("9be9139") {
-        println!("{}", release.display());
-        complete_recoveries(release);
-    }
-}
-
-#[test]
-#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn an_earlier_release_publishes_the_events_that_wait_for_their_topic() {
+fn the_leader_can_change_in_both_directions_during_a_rolling_update() {
     let postgres = Postgres::start_major(MAJOR);
-    for release in releases_since("3dc2f11") {
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    let (role, url) = outbox.role(&postgres);
+    outbox.use_program(Some(last_release()));
+    outbox.set("AFTER_PUBLISH", "mark").run(&format!("setup --grants {role}"));
+    let old = outbox.set("DATABASE_URL", &url).walpost("run");
+    let mut leader = old.spawn();
+    outbox.add("first");
+    outbox.add_too_large();
+    outbox.wait_in_table(UNMARKED, "large");
+
+    outbox.use_program(None);
+    let new = outbox.walpost("run");
+    for (successor, payload) in [(&new, "new"), (&old, "old"), (&new, "last")] {
+        let standby = successor.spawn();
+        standby.wait_state("standby", seconds(40));
+        leader.stop();
+        leader = standby;
+        outbox.add(payload);
+        outbox.wait_in_table(UNMARKED, "large");
+    }
+    Kafka::shared().alter_topic(&outbox.name, &[]);
+    wait_for(seconds(60), "the retry to be marked", || {
+        outbox.run("parked retry --all");
+        outbox.in_table(UNMARKED).is_empty()
+    });
+    assert_eq!(outbox.published(), "first new old last large");
+}
+
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn the_events_that_an_earlier_release_has_deferred_arrive_in_order() {
+    let postgres = Postgres::start_major(MAJOR);
+    for release in releases_since("4ca5465") {
         let (mut outbox, late) = deferral::with_missing_topic(&postgres);
+        outbox.use_program(Some(release));
         let relay = outbox.walpost("run").spawn();
         deferral::add_late(&outbox, 1..=800);
         relay.wait_published(800, seconds(60));
         relay.stop();
         deferral::add_late(&outbox, 801..=810);
         Kafka::shared().create_topic(&late, 1, &[]);
-        outbox.use_program(Some(release));
+        outbox.use_program(None);
         outbox.catch_up();
         let values: Vec<_> = Kafka::shared().read(&[&late]).into_iter().filter_map(|record| record.value).collect();
         assert_eq!(values, (1..=810).map(|number| number.to_string().into_bytes()).collect::<Vec<_>>());
     }
 }
 
-/// Neither release may delete a row before the recovery is complete.
-fn complete_recoveries(earlier: PathBuf) {
+/// No row may be deleted before the recovery is complete.
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn this_release_completes_the_recovery_of_an_earlier_one() {
     let postgres = Postgres::start_major(MAJOR);
-    for (begins, completes) in [(Some(earlier.clone()), None), (None, Some(earlier))] {
+    for release in releases_since("9be9139") {
+        println!("{}", release.display());
         let mut outbox = ShortPayloadOutbox::new(&postgres, "");
-        outbox.set("AUTO_RECOVER", "always").set("ON_POISON", "stop").use_program(begins);
+        outbox.set("AUTO_RECOVER", "always").set("ON_POISON", "stop").use_program(Some(release));
         outbox.run("setup");
         outbox.catch_up();
         outbox.lose_slots();
@@ -170,82 +190,10 @@ fn complete_recoveries(earlier: PathBuf) {
         outbox.sql.execute("update outbox_messages set payload = '1' where payload is null");
         outbox.add("3");
 
-        outbox.use_program(completes);
+        outbox.use_program(None);
         outbox.walpost("prune --older-than 1d --yes").output(seconds(60));
         assert_eq!(outbox.in_table("true"), "1 2 3");
         outbox.catch_up();
         outbox.wait_first_arrivals("1 2 3");
     }
-}
-
-#[test]
-#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn a_rollback_keeps_the_rows_and_the_order_of_a_table_with_a_gap() {
-    use crate::recovery::table_gaps::{add, rows_of_a, tenants_without_a_slot};
-    let postgres = Postgres::start_major(MAJOR);
-    let (mut outbox, role) = tenants_without_a_slot(&postgres);
-    outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
-    outbox.refuses("run --until-caught-up", 77);
-    outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
-
-    outbox.use_program(Some(release("9be9139")));
-    add(&outbox, "a3 z3");
-    outbox.run("parked retry --all");
-    let relay = outbox.walpost("run").spawn();
-    outbox.wait_horizon();
-    relay.stop();
-    outbox.run("prune --older-than 1h --yes");
-    assert_eq!((&*outbox.published(), &*rows_of_a(&outbox)), ("a1 z2 z3", "history a1 a2 a3"));
-
-    outbox.use_program(None);
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "a1 z2 z3 a2 a3");
-}
-
-#[test]
-#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn after_a_rollback_scheduled_events_wait_for_the_documented_call() {
-    let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = scheduled::installed(&postgres);
-    scheduled::schedule(&outbox, "1 day", "before called after");
-    scheduled::make_due(&outbox, "before");
-    outbox.catch_up();
-
-    outbox.use_program(Some(release("3dc2f11")));
-    scheduled::make_due(&outbox, "called");
-    outbox.add("ordinary");
-    outbox.run("run --setup --until-caught-up");
-    assert_eq!(outbox.published(), "before ordinary");
-    outbox.sql.execute("SELECT walpost.release_scheduled('outbox_messages')");
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "before ordinary called");
-
-    outbox.use_program(None);
-    scheduled::make_due(&outbox, "after");
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "before ordinary called after");
-}
-
-#[test]
-#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn after_a_rollback_a_ring_is_streamed_and_pruned_without_turning() {
-    let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ring::installed(&postgres);
-    ring::close_a_partition(&outbox);
-    assert_eq!(ring::emptied(&outbox), "r0");
-    ring::add(&outbox, 2, "7 days");
-
-    outbox.use_program(Some(release("4ca5465")));
-    ring::publish_without_pruning(&outbox);
-    ring::add(&outbox, 3, "7 days");
-    assert_eq!(outbox.run("prune --yes --json").json()["deleted"], 1);
-    assert_eq!((&*ring::rows(&outbox), outbox.sql.number(ring::POSITION)), ("3", 1));
-    assert_eq!(outbox.sql.number("select count(*) from walpost.receipts"), 0);
-    ring::publish_without_pruning(&outbox);
-
-    outbox.use_program(None);
-    assert_eq!([ring::emptied(&outbox), ring::emptied(&outbox)], ["", "r1"]);
-    ring::add(&outbox, 4, "0 s");
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "1 2 3 4");
 }

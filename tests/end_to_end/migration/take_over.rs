@@ -279,8 +279,8 @@ fn after_an_abandoned_take_over_debeziums_table_can_be_replayed() {
     outbox.run("replay --all --allow-stale-keys --yes");
     let id = |payload: u32| outbox.sql.value(&format!("select id from outbox_messages where payload = '{payload}'"));
     outbox.run(&format!("replay --all --allow-stale-keys --after {} --rate 1 --yes", id(3)));
-    outbox.run(&format!("replay --allow-stale-keys --message {} --yes", id(3)));
-    outbox.refuses("replay --ids 1..2 --yes", 78);
+    outbox.run(&format!("replay --allow-stale-keys --message-id {} --yes", id(3)));
+    outbox.refuses("replay --id 1..2 --yes", 78);
     outbox.add("6");
     outbox.catch_up();
     assert_eq!(outbox.published(), "1 2 3 4 5 4 5 3 4 5 6");

@@ -45,17 +45,17 @@ fn a_replay_ends_with_the_latest_row_of_each_key_and_can_be_resumed() {
 
     // A replay to another topic adds no later rows of the selected keys.
     let other = format!("{topic}.again");
-    fixture.walpost("replay --ids 3..4 --yes --to").arg(&other).succeeds(seconds(60));
+    fixture.walpost("replay --id 3..4 --yes --to").arg(&other).succeeds(seconds(60));
     assert_eq!(replayed(kafka, &other), ["a=2", "b=2"]);
     // Rows are skipped if `--to` names their own topic while the relay is writing to it.
-    let left_out = fixture.walpost("replay --ids 3..4 --yes --to").arg(&topic).succeeds(seconds(60));
+    let left_out = fixture.walpost("replay --id 3..4 --yes --to").arg(&topic).succeeds(seconds(60));
     assert!(left_out.stderr.contains("2 rows skipped"), "{}", left_out.stderr);
     assert!(replayed(kafka, &topic).is_empty());
     relay.stop();
 
     // Later rows of the key are replayed too, so that its last record is its latest row.
-    assert_eq!(would("--ids 3..3"), Some(2));
-    fixture.walpost("replay --ids 3..3 --yes").succeeds(seconds(60));
+    assert_eq!(would("--id 3..3"), Some(2));
+    fixture.walpost("replay --id 3..3 --yes").succeeds(seconds(60));
     assert_eq!(replayed(kafka, &topic), ["a=2", "a=3"]);
     fixture.walpost("replay --key b --after 4 --rate 100 --yes").succeeds(seconds(60));
     assert_eq!(replayed(kafka, &topic), ["a=2", "a=3", "b=3"]);
@@ -91,12 +91,12 @@ fn a_replay_follows_the_topic_and_key_of_the_records() {
         command.env("WALPOST_COLUMNS_AGGREGATE_ID", "new_key,aggregate_id").succeeds(seconds(60))
     };
     walpost("setup", "orders.{region}");
-    assert_eq!(walpost("replay --ids 1..1 --yes --json", "orders.{region}").json()["published"], 4);
+    assert_eq!(walpost("replay --id 1..1 --yes --json", "orders.{region}").json()["published"], 4);
     assert_eq!(replayed(kafka, &topic), ["a=1", "a=2", "a=3", "a=4"]);
     // The selection also finds the rows whose key is in the second listed column.
     assert_eq!(walpost("replay --key a --dry-run --json", "orders.{region}").json()["would_publish"], 5);
     // SQL cannot compute a topic with a filter, so the key is followed through all topics.
-    assert_eq!(walpost("replay --ids 1..1 --dry-run --json", "orders.{region|snake}").json()["would_publish"], 5);
+    assert_eq!(walpost("replay --id 1..1 --dry-run --json", "orders.{region|snake}").json()["would_publish"], 5);
 }
 
 /// Starts a replay of one row per second, and freezes it after its first record in `topic`.

@@ -81,8 +81,7 @@ fn no_setting_makes_the_table_an_outbox() {
     schedule(&outbox, "0", "due");
     let pattern = format!("[tables.\"public.outbox_messages_*\"]\nroute.topic = \"{}\"", outbox.name);
     outbox.configure(&pattern);
-    assert!(outbox.refuses("setup --install scheduled", 78).contains("pattern"));
-    outbox.run("setup");
+    outbox.run("setup --install scheduled");
     schedule(&outbox, "1 day", "neither");
     outbox.catch_up();
     assert_eq!((&*outbox.published(), &*waiting(&outbox)), ("due", "never neither"));

@@ -72,7 +72,7 @@ fn a_new_column_changes_no_record_until_a_setting_names_it() {
     relay.stop();
     outbox.add("c");
     outbox.run("run --setup --until-caught-up");
-    outbox.run("replay --ids 3..3 --yes");
+    outbox.run("replay --id 3..3 --yes");
     let names =
         |record: &ConsumedRecord| record.headers.iter().map(|(name, _)| name.clone()).collect::<Vec<_>>().join(" ");
     let records = outbox.records();

@@ -73,35 +73,32 @@ fn a_held_table_is_given_up_with_the_printed_commands() {
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn either_release_closes_the_gap_that_the_other_has_opened() {
+fn the_gap_of_a_table_is_closed() {
     let postgres = Postgres::start_major(MAJOR);
-    let earlier = Some(release("8452a37"));
-    for (opens, closes) in [(earlier.clone(), None), (None, earlier)] {
-        let mut outbox = ShortPayloadOutbox::with(&postgres, &["a", "z"].map(create_tenant).join(";"));
-        let (role, url) = outbox.role(&postgres);
-        outbox.set("TABLE", "tenant_*.outbox").set("AUTO_RECOVER", "always").set("PRUNE_OLDER_THAN", "90d");
-        outbox.use_program(opens);
-        outbox.run(&format!("setup --grants {role}"));
-        add(outbox.set("DATABASE_URL", &url), "a1");
-        pass_horizon(&outbox);
-        outbox.lose_slots();
-        add(&outbox, "a2 z2");
-        outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
-        outbox.refuses("run --until-caught-up", 77);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &["a", "z"].map(create_tenant).join(";"));
+    let (role, url) = outbox.role(&postgres);
+    outbox.set("TABLE", "tenant_*.outbox").set("AUTO_RECOVER", "always").set("PRUNE_OLDER_THAN", "90d");
+    use_0_4(&mut outbox);
+    outbox.run(&format!("setup --grants {role}"));
+    add(outbox.set("DATABASE_URL", &url), "a1");
+    pass_horizon(&outbox);
+    outbox.lose_slots();
+    add(&outbox, "a2 z2");
+    outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
+    outbox.refuses("run --until-caught-up", 77);
 
-        outbox.use_program(closes);
-        add(&outbox, "a3 z3");
-        pass_horizon(&outbox);
-        let prune = outbox.walpost("prune --older-than 1h --yes").postgres(&postgres, &outbox.name);
-        prune.succeeds(seconds(60));
-        assert_eq!((&*outbox.published(), &*rows_of_a(&outbox)), ("a1 z2 z3", "a1 a2 a3"));
-        outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
-        outbox.catch_up();
-        assert_eq!(outbox.published(), "a1 z2 z3 a2 a3");
-        pass_horizon(&outbox);
-        prune.succeeds(seconds(60));
-        assert_eq!(rows_of_a(&outbox), "");
-    }
+    outbox.use_program(None);
+    add(&outbox, "a3 z3");
+    pass_horizon(&outbox);
+    let prune = outbox.walpost("prune --older-than 1h --yes").postgres(&postgres, &outbox.name);
+    prune.succeeds(seconds(60));
+    assert_eq!((&*outbox.published(), &*rows_of_a(&outbox)), ("a1 z2 z3", "a1 a2 a3"));
+    outbox.sql.execute(&format!("grant select on tenant_a.outbox to {role}"));
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "a1 z2 z3 a2 a3");
+    pass_horizon(&outbox);
+    prune.succeeds(seconds(60));
+    assert_eq!(rows_of_a(&outbox), "");
 }
 
 #[test]

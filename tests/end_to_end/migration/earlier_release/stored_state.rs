@@ -1,10 +1,12 @@
-//! Everything that the previous release has stored keeps its meaning for this one, and the reverse after a rollback.
+//! Everything that release 0.2.0 has stored keeps its meaning after `walpost setup` has upgraded its format.
 
 use serde_json::Value;
 
 use super::{UNMARKED, release};
 use kit::*;
 
+/// The rows that are never published.
+const KEPT: &str = "earlier skipped-after skipped-before";
 const INTEGER: &str = "id bigserial primary key";
 
 /// An outbox whose relays may have a role that does not own the schema `walpost`.
@@ -16,10 +18,6 @@ struct Upgrade {
 }
 
 impl Upgrade {
-    fn use_previous(&mut self, previous: bool) {
-        self.outbox.use_program(previous.then(|| release("858526a")));
-    }
-
     fn relay(&self) -> WalpostCommand {
         self.outbox.walpost("run").env("WALPOST_DATABASE_URL", &self.relay_url)
     }
@@ -41,11 +39,6 @@ impl Upgrade {
         let listed = self.outbox.run("parked list --all --json").json();
         let fields = |it: &Value| ["id", "message_id", "topic", "key", "state", "reason"].map(|name| it[name].clone());
         listed["messages"].as_array().expect("messages").iter().map(fields).collect()
-    }
-
-    fn retry_until_unmarked(&self, expected: &str) {
-        self.outbox.run("parked retry --all");
-        self.outbox.wait_in_table(UNMARKED, expected);
     }
 
     fn rows_of(&self, table: &str) -> i64 {
@@ -85,67 +78,38 @@ impl Upgrade {
         assert!(self.rows_of("backlogs") > 0 || self.is_sharded, "the previous release recorded no backlog");
     }
 
-    /// Upgrades, and parks and skips rows both before and after the owner has run `setup`. Returns the running relay.
-    fn upgrade(&mut self) -> Walpost {
+    /// Upgrades the format, adds more rows of the same kinds, and sends the parked messages of both releases.
+    fn upgrade(&mut self) {
         let parked = self.parked();
-        self.use_previous(false);
+        self.outbox.use_program(None);
+        assert!(self.outbox.refuses("parked list", 78).contains("earlier format"));
+        self.outbox.set("AFTER_PUBLISH", "mark").run("setup");
         assert_eq!((self.parked(), parked.len()), (parked, 3));
-        self.outbox.set("AFTER_PUBLISH", "mark");
-        self.skip("skipped-early");
-        let relay = self.relay().spawn();
-        self.add("null", "'keyless-early'");
-        self.add("'large'", "'behind-early'");
-        self.outbox.wait_horizon();
-        let unsent = "earlier keyless-before keyless-early";
-        let unmarked = format!("behind behind-early {unsent} large skipped-before skipped-early");
-        self.outbox.wait_in_table(UNMARKED, &unmarked);
-        self.outbox.run("setup");
         let unanalyzed = "select count(*) from pg_attribute \
                           where attrelid = 'walpost.receipts'::regclass and attnum > 0 and attstattarget = 0";
         assert_eq!(self.outbox.sql.number(unanalyzed), 2);
         let doctor = self.outbox.walpost("doctor").output(seconds(60)).stdout;
         assert!(doctor.contains("older than the slot") || self.is_sharded, "the backlog is forgotten: {doctor}");
+
+        self.skip("skipped-after");
+        let relay = self.relay().spawn();
+        self.add("null", "'keyless-after'");
+        self.add("'large'", "'behind-after'");
+        self.outbox.wait_horizon();
+        let unmarked = "behind behind-after earlier keyless-after keyless-before large skipped-after skipped-before";
+        self.outbox.wait_in_table(UNMARKED, unmarked);
         relay.stop();
 
-        self.skip("skipped-late");
-        Kafka::shared().alter_topic(&self.outbox.name, &[("max.message.bytes", "50000")]);
-        let relay = self.relay().spawn();
-        self.retry_until_unmarked(&format!("{unsent} skipped-before skipped-early skipped-late"));
-        self.add("null", "'keyless-late'");
-        self.add("'huge'", "(select 'huge ' || string_agg(md5(n::text), '') from generate_series(1, 9000) n)");
-        self.add("'huge'", "'behind-late'");
-        self.outbox.wait_horizon();
-        relay
-    }
-
-    /// Lets the previous release stand by, take over, clean up, and send what this one has parked.
-    fn roll_back(&mut self, new: &Walpost) {
-        let parked = self.parked();
-        self.use_previous(true);
-        assert_eq!((self.parked(), parked.len()), (parked, 5));
         Kafka::shared().alter_topic(&self.outbox.name, &[]);
-        let old = self.relay().env("WALPOST_ON_NULL_KEY", "allow").spawn();
-        old.wait_state("standby", seconds(40));
-        self.outbox.add("beside");
+        let relay = self.relay().env("WALPOST_ON_NULL_KEY", "allow").spawn();
+        self.outbox.run("parked retry --all");
+        self.outbox.wait_in_table(UNMARKED, KEPT);
         self.outbox.wait_horizon();
-        new.stop();
-        self.outbox.add("back");
-        self.outbox.wait_horizon();
-        let skipped = "skipped-before skipped-early skipped-late";
-        let unsent = format!("behind-late earlier huge keyless-before keyless-early keyless-late {skipped}");
-        self.outbox.wait_in_table(UNMARKED, &unsent);
-        self.outbox.wait_horizon();
-        self.outbox.run("setup");
-        self.outbox.run("prune --older-than 1d --yes");
-        assert_eq!(self.outbox.in_table("true"), unsent);
-        self.retry_until_unmarked(&format!("earlier {skipped}"));
-        self.outbox.wait_horizon();
-        old.stop();
-        self.skip("skipped-rolled-back");
+        relay.stop();
     }
 }
 
-fn upgrade_and_roll_back(id: &str, has_role: bool, has_filter: bool, shards: u32) {
+fn fill_and_upgrade(id: &str, has_role: bool, has_filter: bool, shards: u32) {
     let postgres = Postgres::start_major(MAJOR);
     postgres.waive_audit("discarded", "the row of a discarded message is cleaned up");
     let columns = format!("{id}, {EVENT_COLUMNS}, channel text default 'kafka', published_at timestamptz");
@@ -163,59 +127,50 @@ fn upgrade_and_roll_back(id: &str, has_role: bool, has_filter: bool, shards: u32
         setup += &format!(" --shards {shards}");
     }
     let mut upgrade = Upgrade { outbox, relay_url, is_sharded: shards > 1 };
-    upgrade.use_previous(true);
+    upgrade.outbox.use_program(Some(release("858526a")));
     upgrade.fill(&setup);
-    let relay = upgrade.upgrade();
-    upgrade.roll_back(&relay);
+    upgrade.upgrade();
 
-    upgrade.use_previous(false);
-    let relay = upgrade.relay().spawn();
     let outbox = &upgrade.outbox;
-    outbox.add("again");
-    let kept = "earlier skipped-before skipped-early skipped-late skipped-rolled-back";
-    outbox.wait_in_table(UNMARKED, kept);
-    outbox.wait_horizon();
-    relay.stop();
     outbox.run("prune --older-than 1d --yes");
-    assert_eq!(outbox.in_table("true"), kept);
+    assert_eq!(outbox.in_table("true"), KEPT);
     let published = outbox.published();
     let queue: Vec<&str> =
-        published.split(' ').filter(|word| ["large", "behind", "behind-early"].contains(word)).collect();
-    assert_eq!(queue, ["large", "behind", "behind-early"]);
+        published.split(' ').filter(|word| ["large", "behind", "behind-after"].contains(word)).collect();
+    assert_eq!(queue, ["large", "behind", "behind-after"]);
     let mut published: Vec<&str> = published.split(' ').collect();
     published.sort_unstable();
-    let once = "again back behind behind-early behind-late beside huge keyless-before keyless-early keyless-late large \
-                marked sent unmarked unread";
+    let once = "behind behind-after keyless-after keyless-before large marked sent unmarked unread";
     assert_eq!(published.join(" "), once);
     assert!(outbox.records().iter().all(|record| record.header("eventType").is_none()));
 }
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn the_state_of_a_plain_table_survives_an_upgrade_and_a_rollback() {
-    upgrade_and_roll_back(INTEGER, false, false, 1);
+fn the_state_of_a_plain_table_survives_an_upgrade() {
+    fill_and_upgrade(INTEGER, false, false, 1);
 }
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_survives_with_a_relay_that_does_not_own_the_schema() {
-    upgrade_and_roll_back(INTEGER, true, false, 1);
+    fill_and_upgrade(INTEGER, true, false, 1);
 }
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_survives_with_a_message_id_beside_the_primary_key() {
-    upgrade_and_roll_back(&format!("{INTEGER}, message_id uuid not null default gen_random_uuid()"), true, false, 1);
+    fill_and_upgrade(&format!("{INTEGER}, message_id uuid not null default gen_random_uuid()"), true, false, 1);
 }
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_receipts_of_a_table_without_an_integer_id_survive() {
-    upgrade_and_roll_back("id uuid primary key default gen_random_uuid()", true, false, 1);
+    fill_and_upgrade("id uuid primary key default gen_random_uuid()", true, false, 1);
 }
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn the_state_survives_with_shards_and_a_row_filter() {
-    upgrade_and_roll_back(INTEGER, false, true, 2);
+    fill_and_upgrade(INTEGER, false, true, 2);
 }
