@@ -60,6 +60,7 @@ mod replaced;
 mod rows;
 mod selection;
 mod table_gaps;
+mod unknown_order;
 
 pub(crate) use decision::{SlotHandling, Work};
 pub(crate) use kind::{FilteredRowsPolicy, OperatorChoices, RecoveryKind};

@@ -139,6 +139,12 @@ SELECT EXISTS (
                  WINDOW by_id AS (PARTITION BY row_key ORDER BY row_id)) pairs (is_older)
     WHERE is_older)
 
+-- name: has_unordered_key
+-- Whether one of the row_groups has rows of several transactions.
+SELECT count(*) > 0 FROM (
+    SELECT FROM outbox_messages WHERE conditions GROUP BY row_groups HAVING min(xmin::text) <> max(xmin::text)
+) walpost_keys
+
 -- name: next_transaction
 -- The id that the next transaction gets, or a later one.
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text

@@ -179,7 +179,9 @@ impl AutomaticRecovery {
                     "walpost has {action} slot {slot}, and has published {} from the table, which may include duplicates",
                     counted(rows, "row")
                 );
-                if let Some(warning) = recovered.plan.unknown_order() {
+                if outbox.auto_recover == AutoRecover::Always
+                    && let Some(warning) = recovered.plan.unknown_order()
+                {
                     tracing::warn!("{warning}");
                 }
             }

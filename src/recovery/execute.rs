@@ -208,8 +208,12 @@ impl Recovery<'_> {
                 is_intact = files.get(&rows.facts.oid).is_some_and(|before| !recovery::rewritten(before, &now));
             }
         }
-        // Rows may have been deleted while the recovery was waiting for the snapshot.
-        if is_intact && self.tolerate(&rows.table, &rows.facts, self.require_rows(rows, None).await)?.is_some() {
+        // Rows may have been deleted or added while the recovery was waiting for the snapshot.
+        let checks = async {
+            self.require_rows(rows, None).await?;
+            if rows.order_warning.is_some() { self.require_known_order(rows).await } else { Ok(()) }
+        };
+        if is_intact && self.tolerate(&rows.table, &rows.facts, checks.await)?.is_some() {
             rows.note_shortcut(&self.control).await?;
             let mut source = rows.open(publisher, reader, None).await?;
             publisher.publish(&mut source, reader, sink).await?;

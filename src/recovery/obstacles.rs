@@ -84,7 +84,8 @@ impl Recovery<'_> {
             let checked = async {
                 rows.check(&mut reader, self.kind.relay().is_some()).await?;
                 self.require_rows(rows, None).await?;
-                self.require_no_history(rows).await
+                self.require_no_history(rows).await?;
+                self.require_known_order(rows).await
             };
             if self.tolerate(&rows.table, &rows.facts, checked.await)?.is_none() {
                 reader.end().await.map_err(replication_failed)?;

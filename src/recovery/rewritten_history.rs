@@ -61,22 +61,27 @@ impl Recovery<'_> {
 
     async fn find_history(&self, rows: &TableRowSelection) -> Fallible<Option<Diagnosis>> {
         let Some(condition) = &rows.history else { return Ok(None) };
-        // The search can read a long history, so it has a session that can be ended for a migration.
-        let (session, pid) = self.searcher.get_or_try_init(|| self.connect_searcher()).await?;
         let name = rows.facts.sql();
         // With EXISTS, the planner would hope for an early match instead of using the index.
-        let count = format!("SELECT count(*) > 0 FROM {name} WHERE {condition}");
-        let settings = format!("SET LOCAL jit = off; SET LOCAL enable_seqscan = {}", !rows.is_indexed());
-        let exists: bool = tokio::select! {
-            Err(error) = self.yield_to_migrations(Some(*pid)) => return Err(error),
-            exists = query::read(session, &name).one_with(&settings, &count, &[]) => exists?,
-        };
+        let exists = self.search(rows, &format!("SELECT count(*) > 0 FROM {name} WHERE {condition}")).await?;
         Ok(exists.then(|| {
             Diagnosis::new(
                 format!("rows of {name} from before the slot seem to have been updated, and now look unpublished"),
                 "`walpost recover --skip-earlier` omits those rows, and `walpost recover` publishes them too",
             )
         }))
+    }
+
+    /// Answers a question about the rows. That can read the whole table, so it has a session that can be ended for a
+    /// migration.
+    pub(super) async fn search(&self, rows: &TableRowSelection, statement: &str) -> Fallible<bool> {
+        let (session, pid) = self.searcher.get_or_try_init(|| self.connect_searcher()).await?;
+        let name = rows.facts.sql();
+        let settings = format!("SET LOCAL jit = off; SET LOCAL enable_seqscan = {}", !rows.is_indexed());
+        tokio::select! {
+            Err(error) = self.yield_to_migrations(Some(*pid)) => Err(error),
+            answer = query::read(session, &name).one_with(&settings, statement, &[]) => Ok(answer?),
+        }
     }
 
     async fn connect_searcher(&self) -> Fallible<(SqlSession, i32)> {

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use super::selection::{Selection, SelectionFacts, changing_columns, select};
-use super::{Recovery, RecoveryKind, SlotHandling, log_lock_wait, replication_failed, rewritten_history, try_again};
+use super::{
+    Recovery, RecoveryKind, SlotHandling, log_lock_wait, replication_failed, rewritten_history, try_again,
+    unknown_order,
+};
 use crate::catalog::row_filter::RowFilter;
 use crate::catalog::{InspectedTable, Inspection, TableFacts, columns, fingerprint};
 use crate::config::{AfterPublish, Table};
@@ -52,6 +55,8 @@ pub(crate) struct TableRowSelection {
     pub(super) sequence: Option<String>,
     /// The condition for the selected rows that seem to be history, if there can be any.
     pub(super) history: Option<String>,
+    /// See [`unknown_order::query`]. It is `None` unless the answer could stop the recovery.
+    pub(super) has_unordered_key: Option<String>,
     pub(super) inserted_by: Option<TrustedColumn>,
 }
 
@@ -202,6 +207,7 @@ impl Recovery<'_> {
             return Err(filter_needs_decision(table, &outbox, row_filter, rows));
         }
         let select = source.statement(&relation, &selection, &recent).await?;
+        let has_unordered_key = source.has_unordered_key(range, &selection, &recent).await?;
         let names = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
         Ok(TableRowSelection {
             select_at_risk: format!("SELECT {names} FROM {} WHERE {}", facts.sql(), selection.at_risk),
@@ -215,6 +221,7 @@ impl Recovery<'_> {
             order_warning: recent.warning,
             sequence: recent.column.filter(|it| it.is_sequence && !kind.is_backfill()).map(|column| column.name),
             history: selection.history,
+            has_unordered_key,
             inserted_by,
         })
     }
@@ -330,6 +337,23 @@ impl TableToRead<'_> {
         }
     }
 
+    /// Returns [`TableRowSelection::has_unordered_key`].
+    async fn has_unordered_key(
+        &self,
+        range: RowRange,
+        selection: &Selection,
+        recent: &RecentOrder,
+    ) -> Fallible<Option<String>> {
+        let (RowRange::AtRisk(_), Some(is_unordered)) = (range, &recent.is_unordered) else { return Ok(None) };
+        if self.kind.relay().is_none() || !unknown_order::needs_order(self.table, self.mapping) {
+            return Ok(None);
+        }
+        // The checkpoint has passed the rows of a gap.
+        let checkpoint = if self.gap().is_some() { None } else { self.database.checkpoint.as_ref() };
+        let conditions = format!("{} AND {is_unordered}", selection.rows);
+        unknown_order::query(self.client, self.table, self.outbox, &conditions, checkpoint).await.map(Some)
+    }
+
     /// Returns the statement that reads the selected rows in the order in which they are published.
     async fn statement(&self, relation: &Relation, selection: &Selection, recent: &RecentOrder) -> Fallible<String> {
         let TableToRead { client, kind, table, facts, mapping, .. } = *self;
@@ -339,7 +363,7 @@ impl TableToRead<'_> {
             let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
             order::of_old_rows(client, facts, mapping, self.columns, &is_unpublished).await?
         } else {
-            recent.order_by.clone()
+            Some(recent.order_by.clone())
         };
         let key = Router::of_table(table)?.ordering_scope_sql(&facts.relation(), mapping)?;
         let successors = selection.successors.as_deref().zip(recent.column.as_ref());

@@ -214,6 +214,7 @@ impl Recovery<'_> {
             self.require_rows(rows, Some(&lost.last_row)).await?;
         }
         self.wait_for_stream().await?;
+        self.require_known_order(rows).await?;
         let streamed = ParkedRows::behind(&self.control, slot, gap).await?;
 
         // Receipts have their own transactions, and no effect until their messages are published.

@@ -18,13 +18,18 @@ use crate::sql::fill;
 const BY_COMMIT: &str = "pg_xact_commit_timestamp(xmin) NULLS FIRST, \
                          CASE WHEN pg_xact_commit_timestamp(xmin) IS NOT NULL THEN cmin::text::int8 END";
 
+/// Like [`BY_AGE`], but the statements of a transaction keep their order even if a later one reuses free space.
+const BY_TRANSACTION: &str = "age(xmin) < -100000000 DESC, age(xmin) DESC, cmin::text::int8, ctid";
+
 /// The order of rows that were written recently, as in a recovery.
 pub(crate) struct RecentOrder {
-    /// The ORDER BY list. `None` stands for [`BY_AGE`].
-    pub order_by: Option<String>,
+    /// The ORDER BY list.
+    pub order_by: String,
     pub column: Option<OrderColumn>,
     /// This is set if the rows of a key can be reordered although their writers lock the key.
     pub warning: Option<Diagnosis>,
+    /// The condition for the rows that only their transaction id orders, if there can be any.
+    pub is_unordered: Option<String>,
 }
 
 /// A column that records the order of the inserts. Unlike the other facts, it survives an UPDATE.
@@ -45,13 +50,13 @@ pub(crate) async fn of_new_rows(
 ) -> Result<RecentOrder, QueryError> {
     let recorded = |column: &StreamedColumn, order_by: String| {
         let column = OrderColumn { name: quote_ident(&column.name), is_sequence: column.sequence };
-        Ok(RecentOrder { order_by: Some(order_by), column: Some(column), warning: None })
+        RecentOrder { order_by, column: Some(column), warning: None, is_unordered: None }
     };
     if let Some(id) = id_column(mapping, columns).filter(is_counter) {
-        return recorded(id, quote_ident(&id.name));
+        return Ok(recorded(id, quote_ident(&id.name)));
     }
     if let Some(counter) = columns.iter().find(is_counter) {
-        return recorded(counter, by_column(counter));
+        return Ok(recorded(counter, by_column(counter)));
     }
     // pg_upgrade discards the timestamps, and so does a restart with the setting turned off.
     let tracks_commits: bool = query::read(client, "the commit timestamps")
@@ -60,15 +65,20 @@ pub(crate) async fn of_new_rows(
     // Marking a row gives it the commit timestamp of the UPDATE.
     let is_marked = table.own.after_publish == AfterPublish::Mark;
     let trusts_commits = tracks_commits && !is_marked;
-    match columns.iter().find(|column| column.clock) {
+    Ok(match columns.iter().find(|column| column.clock) {
         Some(clock) if trusts_commits => recorded(clock, format!("{BY_COMMIT}, {}", by_column(clock))),
-        Some(clock) => recorded(clock, by_column(clock)),
-        None => Ok(RecentOrder {
-            order_by: tracks_commits.then(|| format!("{BY_COMMIT}, {BY_AGE}")),
+        // The rows from before the column was added have no time.
+        Some(clock) => RecentOrder {
+            is_unordered: Some(format!("{} IS NULL", quote_ident(&clock.name))),
+            ..recorded(clock, by_column(clock))
+        },
+        None => RecentOrder {
+            order_by: if tracks_commits { format!("{BY_COMMIT}, {BY_AGE}") } else { BY_TRANSACTION.to_owned() },
             column: None,
             warning: (!trusts_commits).then(|| unknown_order(facts, is_marked)),
-        }),
-    }
+            is_unordered: (!trusts_commits).then(|| "true".to_owned()),
+        },
+    })
 }
 
 fn unknown_order(table: &TableFacts, is_marked: bool) -> Diagnosis {

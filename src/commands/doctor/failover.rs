@@ -11,12 +11,16 @@ use crate::catalog::server::{PhysicalReplica, ServerFacts};
 use crate::catalog::slot::FAILOVER_SLOTS;
 use crate::catalog::{self, Inspection};
 use crate::config::{AutoRecover, Outbox, Settings};
+use crate::diagnosis::Diagnosis;
+use crate::message::outbox::Field;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::recovery::automatic;
 use crate::store::{gaps, notes};
 use crate::stored_state::Schema;
 use crate::table::{inserted_by, order};
 use crate::units::Lsn;
+
+const ORDER: &str = "slot.recovery_order";
 
 /// The connection to the primary, and the facts that were already read from it.
 pub(crate) struct FailoverInput<'a> {
@@ -28,26 +32,37 @@ pub(crate) struct FailoverInput<'a> {
     pub followers: &'a [PhysicalReplica],
     /// Whether no earlier check has failed. Otherwise, the check of automatic recovery would repeat that failure.
     pub can_stream: bool,
+    /// Whether the connection string lists several hosts, or a standby is connected.
+    pub may_fail_over: bool,
 }
 
 pub(crate) async fn checks(input: &FailoverInput<'_>) -> Result<Vec<CheckResult>, QueryError> {
-    let FailoverInput { session, connector, outbox, server, inspection, followers, can_stream } = *input;
+    let FailoverInput { session, connector, outbox, server, inspection, followers, can_stream, .. } = *input;
     let mut others = hosts::inspect(session, connector, &outbox.postgres.slot).await?;
     let mut checks = std::mem::take(&mut others.checks);
     let Some(slot) = inspection.slot.as_ref().filter(|slot| slot.lost().is_none()) else {
         checks.extend(patroni(outbox, server).filter(|_| server.version < FAILOVER_SLOTS));
         return Ok(checks);
     };
-    let recovery = if can_stream { Some(recovery(input).await) } else { None };
-    let without_slot = match recovery.as_ref().map(|check| check.outcome) {
+    let mut recovery = Vec::new();
+    if can_stream {
+        recovery.push(self::recovery(input).await);
+        recovery.extend(recovery_of_tables(input).await?);
+    }
+    let needs_order = recovery.iter().any(|check| check.name == ORDER) && outbox.auto_recover != AutoRecover::Always;
+    let without_slot = match recovery.first().map(|check| check.outcome) {
+        Some(CheckSeverity::Ok) if needs_order => {
+            "the relay would probably wait for an operator (see slot.recovery_order)"
+        }
         Some(CheckSeverity::Ok) => "the relay would recover from the table by itself",
         Some(CheckSeverity::Warn) => "the relay would wait for `walpost recover` (see slot.recovery)",
         _ => "the missing rows would have to be recovered from the table",
     };
-    checks.extend(recovery);
-    if can_stream {
-        checks.extend(recovery_of_tables(input).await?);
+    // The promise of slot.recovery does not hold without an order.
+    if needs_order && recovery[0].outcome == CheckSeverity::Ok {
+        recovery.remove(0);
     }
+    checks.extend(recovery);
     if !server.provider().promotes_standbys() && others.standbys.is_empty() {
         return Ok(checks);
     }
@@ -94,14 +109,12 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
         let Ok(mapping) = catalog::columns::mapping(&inspected.table, &inspected.facts) else { continue };
         let columns = crate::table::recovery::columns(session, inspected.facts.oid).await?;
         let order = order::of_new_rows(session, &inspected.table, &inspected.facts, &mapping, &columns, None).await?;
-        unknown_order = unknown_order.or(order.warning);
+        if mapping.found(Field::AggregateId).is_some() {
+            unknown_order = unknown_order.or(order.warning);
+        }
         scans.extend(inserted_by::full_scan(session, &inspected.table, &inspected.facts, &mapping).await?);
     }
-    let mut checks = Vec::new();
-    if let Some(warning) = unknown_order {
-        let why = "after a lost slot, the rows come from the table, and no longer in the order of the WAL";
-        checks.push(CheckResult::warn("slot.recovery_order", warning.reason, why, warning.remedy));
-    }
+    let mut checks = Vec::from_iter(unknown_order.map(|warning| without_order(input, warning)));
     if let Some((bytes, scan)) = scans.into_iter().max_by_key(|(bytes, _)| *bytes) {
         let name = "slot.recovery_size";
         checks.push(if bytes < inserted_by::LARGE_TABLE {
@@ -117,6 +130,22 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
         checks.push(CheckResult::warn("slot.gaps", problem.reason, why, problem.remedy));
     }
     Ok(checks)
+}
+
+/// Reports a table that does not record its order. The check fails if the server is known to have a standby.
+fn without_order(input: &FailoverInput<'_>, problem: Diagnosis) -> CheckResult {
+    if input.outbox.auto_recover == AutoRecover::Always {
+        let why = "after a lost slot, the rows come from the table, and no longer in the order of the WAL";
+        return CheckResult::of(CheckSeverity::Warn, ORDER, why, problem);
+    }
+    let is_obstacle = input.may_fail_over && input.outbox.auto_recover == AutoRecover::Safe;
+    CheckResult::of(
+        if is_obstacle { CheckSeverity::Fail } else { CheckSeverity::Warn },
+        ORDER,
+        "a failover that loses the slot, or an invalidated slot, will need an operator, because the relay waits if several \
+         rows of one key are missing",
+        problem,
+    )
 }
 
 /// Rewords the failed check of the slot's position if a relay would attempt a recovery by itself.

@@ -226,7 +226,16 @@ impl Round<'_> {
         }
         let can_stream = scope::can_stream(&self.checks);
         let outbox = &table.outbox;
-        let input = failover::FailoverInput { session, connector, outbox, server, inspection, followers, can_stream };
+        let input = failover::FailoverInput {
+            session,
+            connector,
+            outbox,
+            server,
+            inspection,
+            followers,
+            can_stream,
+            may_fail_over,
+        };
         if let Some(check) = self.checks.iter_mut().find(|check| check.name == "slot.position") {
             failover::note_recovery(&input, check).await;
         }

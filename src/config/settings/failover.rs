@@ -8,7 +8,7 @@ pub(super) const AUTO_RECOVER: Setting = Setting::new(
     choice!(c => c.auto_recover, AutoRecover { "never" => Never, "safe" => Safe, "always" => Always }),
     "When the relay replaces an unusable slot by itself, and publishes the missing rows from the table. `safe` does so \
      after a failover, and after Postgres has invalidated the slot. `always` also does so after the slot was dropped or \
-     advanced. `never` waits for `walpost recover`",
+     advanced, and if the table cannot order the missing rows of a key. `never` waits for `walpost recover`",
 )
 .default("safe");
 

@@ -154,3 +154,54 @@ fn a_recovery_warns_if_commit_timestamps_began_after_its_horizon() {
     outbox.add("2");
     assert!(!outbox.run("recover --yes").stdout.contains("can reorder"));
 }
+
+/// Returns a table without a sequence whose first row is published, on a server that invalidates slots early.
+fn without_order(postgres: &Postgres, settings: &str) -> ShortPayloadOutbox {
+    let columns = format!("message_id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS}");
+    let tables = format!("create table outbox_messages ({columns}); create table ordered (id bigserial, {columns})");
+    let mut outbox = ShortPayloadOutbox::with(postgres, &tables);
+    outbox.configure(settings).run("setup");
+    outbox.add("1");
+    outbox.catch_up();
+    outbox
+}
+
+fn invalidate_slots(outbox: &ShortPayloadOutbox) {
+    wait_for(seconds(60), "the slots to be invalidated", || {
+        outbox.sql.execute("select pg_logical_emit_message(false, 'tests', ''), pg_switch_wal()");
+        outbox.sql.execute("checkpoint");
+        outbox.sql.is_true("select bool_and(wal_status = 'lost') from pg_replication_slots")
+    });
+}
+
+#[test]
+fn a_relay_recovers_by_itself_only_if_the_order_of_each_key_is_known_slow() {
+    let postgres = Postgres::builder(MAJOR).conf("max_slot_wal_keep_size = 32MB").start();
+    let [known, mut unknown, late, shared] =
+        ["", "", "", "[tables.public.ordered]"].map(|settings| without_order(&postgres, settings));
+    let insert = "insert into outbox_messages (aggregate_id, payload) values";
+    known.sql.execute(&format!("begin; {insert} ('k', 2); {insert} ('k', 3); commit"));
+    known.sql.execute(&format!("{insert} ('other', 4)"));
+    [&unknown, &late, &shared].iter().for_each(|outbox| outbox.add("2 3"));
+    shared.sql.execute("insert into ordered (payload) values ('a')");
+    let hosts = format!("127.0.0.1:{0},localhost:{0}", postgres.port);
+    let doctor = late.walpost("doctor --json");
+    let doctor = doctor.env("WALPOST_DATABASE_URL", format!("postgres://postgres@{hosts}/{}", late.name));
+    let check = doctor.output(seconds(60)).check("slot.recovery_order");
+    assert_eq!(check.outcome, "fail");
+    // The column comes too late for these rows.
+    late.sql.execute(check.remedy.split('`').nth(1).expect("a statement"));
+    invalidate_slots(&known);
+
+    known.catch_up();
+    known.wait_first_arrivals("1 2 3 4");
+    for outbox in [&unknown, &late, &shared] {
+        assert!(outbox.refuses("run --until-caught-up", 100).contains("does not record their order"));
+    }
+    assert_eq!([&unknown, &late, &shared].map(ShortPayloadOutbox::published), ["1", "1", "1 a"]);
+    unknown.set("AUTO_RECOVER", "always").catch_up();
+    unknown.wait_first_arrivals("1 2 3");
+    shared.run("recover --yes");
+    shared.catch_up();
+    shared.wait_first_arrivals("1 a 2 3");
+}
