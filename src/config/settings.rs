@@ -73,6 +73,7 @@ mod connect;
 mod failover;
 mod messages;
 mod monitoring;
+mod tokens;
 
 /// Converts a size. Within the limits of the settings, the result never saturates on a platform that librdkafka
 /// supports.
@@ -184,26 +185,9 @@ pub static SETTINGS: &[Setting] = &[
         "The password of the database role. It takes precedence over a password in the connection string",
     )
     .unset("walpost uses the connection string, PGPASSWORD or ~/.pgpass", "\"...\""),
-    Setting::new(
-        "postgres.token_file",
-        Kind::Path(|c, path| c.postgres.token.file = Some(path)),
-        "A file that contains an access token, which walpost sends as the password. Another program must renew the \
-         token. Tokens require TLS",
-    )
-    .unset("walpost reads no token file", "\"/run/tokens/postgres\""),
-    Setting::new(
-        "postgres.token_command",
-        Kind::Text(|c, text| c.postgres.token.set_command(text)),
-        "A command that prints an access token, which walpost sends as the password. walpost runs it without a shell, \
-         and again before the token expires",
-    )
-    .unset("walpost runs no token command", "\"gcloud sql generate-login-token\""),
-    Setting::new(
-        "postgres.aws_iam",
-        Kind::Switch(|c, on| c.postgres.token.aws_iam = on),
-        "Whether walpost logs in to Amazon RDS or Aurora with AWS IAM credentials",
-    )
-    .default("false"),
+    tokens::POSTGRES_TOKEN_FILE,
+    tokens::POSTGRES_TOKEN_COMMAND,
+    tokens::POSTGRES_AWS_IAM,
     Setting::new(
         "postgres.table",
         Kind::Sql(|c, text| {
@@ -259,25 +243,9 @@ pub static SETTINGS: &[Setting] = &[
     .variable_is("WALPOST_BROKERS")
     .foreign(&["KAFKA_BOOTSTRAP_SERVERS", "KAFKA_BROKERS", "KAFKA_URL"])
     .unset("the commands that need Kafka fail", "\"kafka-1:9092,kafka-2:9092\""),
-    Setting::new(
-        "kafka.token_file",
-        Kind::Path(|c, path| c.kafka.token.file = Some(path)),
-        "A file that contains an access token for SASL/OAUTHBEARER. Another program must renew the token",
-    )
-    .unset("walpost reads no token file", "\"/run/tokens/kafka\""),
-    Setting::new(
-        "kafka.token_command",
-        Kind::Text(|c, text| c.kafka.token.set_command(text)),
-        "A command that prints an access token for SASL/OAUTHBEARER. walpost runs it without a shell, and again before \
-         the token expires",
-    )
-    .unset("walpost runs no token command", "\"/usr/local/bin/kafka-token\""),
-    Setting::new(
-        "kafka.aws_iam",
-        Kind::Switch(|c, on| c.kafka.token.aws_iam = on),
-        "Whether walpost logs in to Amazon MSK with AWS IAM credentials",
-    )
-    .default("false"),
+    tokens::KAFKA_TOKEN_FILE,
+    tokens::KAFKA_TOKEN_COMMAND,
+    tokens::KAFKA_AWS_IAM,
     Setting::new(
         "kafka.producer",
         choice!(c => c.kafka.producer, ProducerKind { "auto" => Auto, "librdkafka" => Librdkafka, "direct" => Direct }),
