@@ -168,12 +168,13 @@ mod tests {
     fn the_certificates_of_heroku_apply_to_its_own_brokers_unless_others_are_configured() {
         let properties = |more: &[(&str, &str)]| {
             let mut variables = Vec::from(HEROKU.map(|(variable, _, _)| (variable, "-----BEGIN X-----")));
+            variables.push(("KAFKA_URL", "kafka+ssl://heroku:9096"));
             variables.extend(more);
             Vec::from_iter(loaded(&variables).unwrap().kafka.properties.into_keys())
         };
-        assert_eq!(properties(&[]), ["ssl.ca.pem", "ssl.certificate.pem", "ssl.key.pem"]);
+        assert_eq!(properties(&[]), [PROTOCOL, "ssl.ca.pem", "ssl.certificate.pem", "ssl.key.pem"]);
         let own_authority = properties(&[("WALPOST_KAFKA_SSL_CA_LOCATION", "probe")]);
-        assert_eq!(own_authority, ["ssl.ca.location", "ssl.certificate.pem", "ssl.key.pem"]);
+        assert_eq!(own_authority, [PROTOCOL, "ssl.ca.location", "ssl.certificate.pem", "ssl.key.pem"]);
         assert!(properties(&[("WALPOST_BROKERS", "other:9092")]).is_empty());
     }
 }
