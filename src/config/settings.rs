@@ -74,6 +74,7 @@ mod failover;
 mod messages;
 mod monitoring;
 mod tokens;
+mod topics;
 
 /// Converts a size. Within the limits of the settings, the result never saturates on a platform that librdkafka
 /// supports.
@@ -261,33 +262,9 @@ pub static SETTINGS: &[Setting] = &[
          topics queue up on the existing ones. Each producer opens one connection to each broker",
     )
     .default("8"),
-    Setting::new(
-        "topics.create",
-        Kind::Joined(|c, text| {
-            c.topics.create = values::topics_create(text)?;
-            Ok(c.topics.create.to_string())
-        }),
-        "How missing topics are created. `broker` relies on the broker's automatic topic creation. With `never`, you \
-         must create the topics yourself. With a value such as `partitions=6,replication=3`, walpost creates them. \
-         `replication=-1` selects the broker's default replication factor. In a cluster of several brokers, walpost \
-         replaces a default of one replica with up to three",
-    )
-    .flag("topics-create")
-    .default("broker"),
-    Setting::new(
-        "topics.config",
-        Kind::Map(|c, map| c.topics.config = map),
-        "The configuration of the topics that walpost creates, as pairs of a name and a value",
-    )
-    .unset("the broker's defaults apply", "{ \"retention.ms\" = \"604800000\" }")
-    .empty("the broker's defaults apply"),
-    Setting::new(
-        "topics.allow_single_replica",
-        Kind::Switch(|c, on| c.topics.allow_single_replica = on),
-        "Whether walpost publishes to a topic with a single replica in a cluster of several brokers. The failure of one \
-         disk then loses events, unless the cluster keeps its records in object storage",
-    )
-    .default("false"),
+    topics::CREATE,
+    topics::CONFIG,
+    topics::ALLOW_SINGLE_REPLICA,
     Setting::new(
         "route.topic",
         text!(printable, main.topic),
