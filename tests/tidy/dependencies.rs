@@ -52,3 +52,13 @@ fn every_direct_dependency_is_documented() {
     let stale = described.difference(&wanted).map(|name| format!("{name} is no longer a dependency"));
     assert_no_violations(&format!("{DOCUMENT} has a line for each dependency:"), missing.chain(stale).collect());
 }
+
+/// Later series refuse a broker whose certificate names its host only as the common name, as `keytool` writes it.
+#[test]
+fn the_packages_contain_openssl_4_0() {
+    let lock = toml("Cargo.lock");
+    let mut packages = lock["package"].as_array().expect("packages").iter();
+    let source = packages.find(|package| package["name"].as_str() == Some("openssl-src")).expect("OpenSSL's source");
+    let version = source["version"].as_str().expect("a version");
+    assert!(version.contains("+4.0."), "openssl-src is {version}; see {DOCUMENT}");
+}
