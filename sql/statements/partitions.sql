@@ -13,3 +13,47 @@ WHERE (in_partition) AND has_no_receipt AND (is_due AND is_covered AND is_confir
 -- name: partitioned
 -- $1 the oids of some tables.
 SELECT partrelid FROM pg_partitioned_table WHERE partrelid = ANY ($1::oid[])
+
+-- name: observer
+-- Returns what would notice that a partition of the table $1 is removed as a whole, and whether it would also notice that
+-- for an empty one. $2 is true for TRUNCATE and false for DROP TABLE. $3 is walpost's slot. This locks no table.
+WITH tables AS (
+    SELECT oid, relnamespace FROM pg_class WHERE oid = ANY (ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = $1::oid) || $1::oid)
+), observers (minds_empty, description) AS (
+    SELECT true, 'a foreign key references the table' FROM pg_constraint WHERE confrelid IN (SELECT oid FROM tables)
+    UNION ALL
+    -- A standby replays the exclusive lock only after its readers have ended, and each later commit waits for that.
+    SELECT true, 'commits wait for a standby with synchronous_commit = remote_apply'
+    WHERE current_setting('synchronous_standby_names') <> '' AND (
+        EXISTS (SELECT FROM pg_settings WHERE name = 'synchronous_commit' AND reset_val = 'remote_apply')
+        OR EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) setting
+                   WHERE setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database()))
+                     AND lower(setting) = 'synchronous_commit=remote_apply'))
+    UNION ALL
+    -- Bit 8 stands for DELETE, and bit 32 for TRUNCATE.
+    SELECT false, 'the table has the trigger ' || quote_ident(tgname) FROM pg_trigger
+    WHERE tgrelid IN (SELECT oid FROM tables) AND NOT tgisinternal AND tgenabled IN ('O', 'A')
+      AND (tgtype & 8 > 0 OR $2::bool AND tgtype & 32 > 0 AND tgrelid <> $1::oid)
+    UNION ALL
+    SELECT false, 'the table has the rule ' || quote_ident(rulename) FROM pg_rewrite
+    WHERE ev_class = $1::oid AND ev_type = '4' AND ev_enabled IN ('O', 'A')
+    UNION ALL
+    -- A subscriber must lose the rows if, and only if, it would on DELETE. pg_depend covers both tables and schemas.
+    SELECT false, 'the publication ' || quote_ident(pubname) || ' treats that differently from DELETE' FROM pg_publication p
+    WHERE pubdelete <> ($2::bool AND pubtruncate AND NOT pubviaroot)
+      AND EXISTS (SELECT FROM pg_replication_slots s WHERE database = current_database() AND NOT temporary
+                  AND slot_name !~ ('^' || $3::text || '(_[0-9]+_[0-9]+)?$'))
+      AND (puballtables OR EXISTS (
+          SELECT FROM pg_depend entry JOIN pg_depend member USING (classid, objid), tables
+          WHERE (entry.refclassid, entry.refobjid) = ('pg_publication'::regclass, p.oid)
+            AND (member.refclassid, member.refobjid) IN (('pg_class'::regclass, tables.oid), ('pg_namespace'::regclass, tables.relnamespace))))
+)
+SELECT description, minds_empty FROM observers ORDER BY minds_empty DESC, description LIMIT 1
+
+-- name: has_rows
+SELECT EXISTS (SELECT FROM outbox_messages WHERE in_partition)
+
+-- name: blocks_others
+-- Returns whether another transaction waits for a lock that this one has on the outbox $1 or its partition $2.
+SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND relation IN ($1::oid, $2::oid)
+               AND pg_backend_pid() = ANY (pg_blocking_pids(pid)))

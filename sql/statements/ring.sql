@@ -26,10 +26,7 @@ SELECT jsonb_build_object(
                    'oid', c.oid::int8,
                    'name', c.oid::regclass::text,
                    'from', substring(bound FROM 'FROM \(''?(-?\d+)')::int8,
-                   'to', substring(bound FROM 'TO \(''?(-?\d+)')::int8,
-                   'is_referenced', EXISTS (SELECT FROM pg_depend d JOIN pg_constraint k ON k.oid = d.objid
-                                            WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = c.oid
-                                              AND d.classid = 'pg_constraint'::regclass AND k.confrelid = c.oid))), '[]')
+                   'to', substring(bound FROM 'TO \(''?(-?\d+)')::int8)), '[]')
         FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid, pg_get_expr(c.relpartbound, 0) bound
         WHERE i.inhparent = outbox_oid AND NOT i.inhdetachpending AND c.relkind = 'r' AND c.relpersistence = 'p'
           AND bound <> 'DEFAULT'))::text
@@ -37,7 +34,7 @@ FROM (find_sequence) found (sequence)
 
 -- name: contents
 -- Returns whether a partition has rows, and the ages of those with the lowest and the highest id, in seconds. It skips
--- rows from the future, which would otherwise stop the ring unnoticed.
+-- rows from the future, so an age is null if a hundred of them are at that end.
 WITH lowest (id, time) AS (SELECT row_id, row_created_at FROM outbox_messages WHERE in_partition ORDER BY 1 LIMIT 100),
      highest (id, time) AS (SELECT row_id, row_created_at FROM outbox_messages WHERE in_partition ORDER BY 1 DESC LIMIT 100)
 SELECT EXISTS (TABLE lowest),

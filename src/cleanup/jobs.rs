@@ -46,6 +46,8 @@ pub(super) struct JobContext<'a, 'session> {
     /// The table's name or pattern in the settings.
     pub name: &'a str,
     pub is_by_day: bool,
+    /// Whether pruning deletes single rows. It does not if it may drop whole days.
+    pub deletes_rows: bool,
     pub lacks_index: bool,
 }
 
@@ -241,7 +243,7 @@ impl PruneJob {
         if let Some(cleaner) = cleaner {
             next_at = self.prune_by_horizon(context, cleaner).await?;
         }
-        self.go_through_receipts(context, cleaner.filter(|_| !context.is_by_day)).await?;
+        self.go_through_receipts(context, if context.deletes_rows { cleaner } else { None }).await?;
         if cleaner.is_some() {
             context.status.cleanup.pruned(context.name);
         }
@@ -256,6 +258,8 @@ impl PruneJob {
         let started = Instant::now();
         if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
             self.drop_days(context, cleaner, &evidence, older_than).await?;
+        }
+        if !context.deletes_rows {
             return Ok(after_sweep(started));
         }
         let resume = self.resume.filter(|(_, until)| started < *until);

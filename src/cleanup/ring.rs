@@ -35,7 +35,7 @@ impl RingJob {
             return Ok(());
         }
         let JobContext { session, outbox, status, table, .. } = *context;
-        let ring = Ring::read(session, &outbox.table, &outbox.mapping).await?;
+        let ring = Ring::read(session, &outbox.table, &outbox.mapping, &outbox.name).await?;
         let pause = (ring::period(age) / PASSES_PER_PERIOD).min(PRUNE_EVERY);
         self.next_at = Some(after_sweep(started).max(started + pause));
         let Some(mut ring) = ring else {

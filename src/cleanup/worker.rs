@@ -22,7 +22,7 @@ use crate::status::ProcessStatus;
 use crate::store::definition;
 use crate::table::cleanup::{self, Cleaner, CleanupMode};
 use crate::table::evidence::{HorizonUnavailable, InspectedOutbox};
-use crate::table::{days, receipts, ring};
+use crate::table::{days, partitions, receipts, ring};
 
 /// The table, its partitions and the role's privileges are inspected again at this interval.
 const INSPECT_EVERY: Duration = Duration::from_secs(60);
@@ -59,11 +59,13 @@ struct InspectedTable {
     outbox: InspectedOutbox,
     after_publish: Option<Cleaner>,
     prune: Option<Cleaner>,
-    /// The cleaner for whole partitions of a ring. `prune` then has a higher age.
+    /// The cleaner for whole partitions of a ring. `prune` then usually has a higher age.
     ring: Option<Cleaner>,
     /// Whether each lookup reads all of a large table.
     lacks_index: bool,
     is_by_day: bool,
+    /// Whether rows are deleted one by one although the table has partitions.
+    has_observer: bool,
     at: Instant,
 }
 
@@ -264,6 +266,7 @@ impl TableWorker {
             status: &self.status,
             name: self.table.entry_name(),
             is_by_day: table.is_by_day,
+            deletes_rows: !table.is_by_day || table.has_observer,
         };
         // The ring comes first, because it turns even if the other jobs lack evidence.
         match &table.ring {
@@ -296,7 +299,12 @@ impl TableWorker {
             // Deleting rows leaves empty partitions.
             modes.extend(self.table.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
         }
-        let missing = outbox.missing_index(session, self.table.own.prune.older_than.is_some() && !is_by_day).await?;
+        let mut observer = None;
+        if is_by_day || outbox.table.is_ring {
+            observer = partitions::observer(session, &outbox.table, &outbox.name).await?;
+        }
+        let is_swept = self.table.own.prune.older_than.is_some() && (!is_by_day || observer.is_some());
+        let missing = outbox.missing_index(session, is_swept).await?;
         let missing = missing.filter(|index| index.is_table_large);
         if let Some(index) = missing.as_ref().filter(|_| !std::mem::replace(&mut self.has_named_index, true)) {
             tracing::warn!(
@@ -308,6 +316,7 @@ impl TableWorker {
         let mut table = InspectedTable {
             lacks_index: missing.is_some(),
             is_by_day,
+            has_observer: observer.is_some(),
             outbox,
             after_publish: None,
             prune: None,
@@ -319,7 +328,8 @@ impl TableWorker {
             match mode {
                 _ if mode.is_immediate() => table.after_publish = Some(cleaner),
                 CleanupMode::Delete { older_than } if cleaner.outbox.table.is_ring => {
-                    table.prune = Some(ring::cleaner_of_leftovers(&cleaner, older_than)?);
+                    let older_than = ring::age_of_single_rows(older_than, observer.as_ref());
+                    table.prune = Some(Cleaner::new(&cleaner.outbox, CleanupMode::Delete { older_than })?);
                     table.ring = Some(cleaner);
                 }
                 _ => table.prune = Some(cleaner),

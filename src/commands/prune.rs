@@ -21,6 +21,7 @@ use crate::table::criteria::{RowCriteria, RowIds};
 use crate::table::days;
 use crate::table::evidence::HorizonEvidence;
 use crate::table::last_row::{self, LastRowWatch};
+use crate::table::partitions::observer;
 use crate::table::receipts::ReceiptScan;
 use crate::table::ring::Ring;
 use crate::table::scans::ScanKind;
@@ -120,12 +121,18 @@ impl PruneArgs {
         console: &mut Console<'_>,
     ) -> Fallible {
         if is_by_age(criteria) && days::is_by_day(session, &cleaner.outbox.table).await? {
-            let pruned = self.prune_days(session, table, &cleaner, older_than, console).await;
-            return pruned.map_err(|error| error.if_not_permitted(AS_OWNER));
+            if observer(session, &cleaner.outbox.table, &cleaner.outbox.name).await?.is_none() {
+                let pruned = self.prune_days(session, table, &cleaner, older_than, console).await;
+                return pruned.map_err(|error| error.if_not_permitted(AS_OWNER));
+            }
+            self.maintain_days(session, &cleaner, older_than)
+                .await
+                .map_err(|error| error.if_not_permitted(AS_OWNER))?;
         }
         if *criteria == RowCriteria::default()
             && cleaner.outbox.table.is_ring
-            && let Some(ring) = Ring::read(session, &cleaner.outbox.table, &cleaner.outbox.mapping).await?
+            && let Some(ring) =
+                Ring::read(session, &cleaner.outbox.table, &cleaner.outbox.mapping, &cleaner.outbox.name).await?
         {
             return self.prune_ring(session, table, &cleaner, ring, older_than, console).await;
         }

@@ -49,6 +49,8 @@ impl ErrorKind {
     pub fn of_sqlstate(sqlstate: &str) -> ErrorKind {
         match sqlstate {
             "57P01" | "57P02" | "57P03" => ErrorKind::ShuttingDown,
+            // The server has ended a session that was idle in a transaction.
+            "25P03" => ErrorKind::Unreachable,
             "53300" => ErrorKind::TooManyConnections,
             "55006" => ErrorKind::SlotInUse,
             "3D000" => ErrorKind::NoDatabase,

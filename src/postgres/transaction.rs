@@ -4,8 +4,11 @@ use futures_util::FutureExt as _;
 
 use super::{Client, SqlError};
 
+/// Makes the server release the locks of a process that is frozen or cut off.
+const IDLE_TIMEOUT: &str = "SET LOCAL idle_in_transaction_session_timeout = '10s'";
+
 /// An open transaction. Its statements run on the client itself. Dropping it rolls it back, whether the cause is an
-/// error, an early return or a cancelled future.
+/// error, an early return or a cancelled future. The server ends its session after ten seconds without a statement.
 #[must_use = "a transaction is rolled back when it is dropped"]
 pub struct Transaction<'a> {
     client: &'a Client,
@@ -13,10 +16,13 @@ pub struct Transaction<'a> {
 }
 
 impl<'a> Transaction<'a> {
+    /// The first statement of a transaction that waits for Kafka. It must lock none of the user's tables.
+    pub(crate) const MAY_IDLE: &'static str = "SET LOCAL idle_in_transaction_session_timeout = 0";
+
     /// Begins a transaction, and runs `first_statements` in the same round trip. The client must not be in a transaction.
     pub async fn begin(client: &'a Client, first_statements: &str) -> Result<Transaction<'a>, SqlError> {
         let transaction = Transaction { client, is_open: true };
-        client.batch_execute(&format!("BEGIN; {first_statements}")).await?;
+        client.batch_execute(&format!("BEGIN; {IDLE_TIMEOUT}; {first_statements}")).await?;
         Ok(transaction)
     }
 

@@ -237,7 +237,7 @@ impl Recovery<'_> {
         rows.note_shortcut(&self.control).await?;
 
         let table = query::write(&session, "walpost.parked_messages");
-        let transaction = table.begin("").await?;
+        let transaction = table.begin(crate::postgres::Transaction::MAY_IDLE).await?;
         publisher.publish(&mut source, reader, &mut start_sink(self.outbox)?).await?;
         if !gap.close(&session).await? {
             return try_again("its gap was discarded");

@@ -233,6 +233,13 @@ async fn drop_day(
 ) -> Result<Option<Obstacle>, QueryError> {
     let table = &cleaner.outbox.table;
     let query = query::to(client, "drop partition", partition);
+    // Such a day can stay for long, so it is not locked in vain.
+    if partitions::observer(client, table, &cleaner.outbox.name).await?.is_some() {
+        let oid = partitions::oid_of(client, partition).await?;
+        if let obstacle @ Some(_) = partitions::obstacle(client, cleaner, evidence, oid, IS_OLD).await? {
+            return Ok(obstacle);
+        }
+    }
     let (transaction, oid, dropping);
     if access(client, table, DayFunction::Drop, None).await? == PartitionAccess::Function {
         let day: Option<String> = query.one(statement!(days, last_day), &[&partition]).await?;
@@ -244,14 +251,19 @@ async fn drop_day(
         dropping = call(DayFunction::Drop);
     } else {
         transaction = partitions::begin(client, table, partition).await?;
-        oid = partitions::block_writes(client, partition, LOCK_TIMEOUT).await?;
+        oid = partitions::lock(client, partition, "SHARE", LOCK_TIMEOUT).await?;
         dropping = format!("DROP TABLE {partition}");
     }
-    let obstacle = partitions::obstacle(client, cleaner, evidence, oid, IS_OLD).await?;
-    if obstacle.is_none() {
-        transaction.commit_with(&dropping).await.map_err(|source| query.failed(source))?;
+    if let obstacle @ Some(_) = partitions::obstacle(client, cleaner, evidence, oid, IS_OLD).await? {
+        return Ok(obstacle);
     }
-    Ok(obstacle)
+    // The drop would wait for such a transaction in turn. For one that begins to wait later, `LOCK_TIMEOUT` ends before
+    // Postgres looks for a deadlock.
+    if partitions::blocks_others(client, table, oid).await? {
+        return Ok(Some(Obstacle::Locked));
+    }
+    transaction.commit_with(&dropping).await.map_err(|source| query.failed(source))?;
+    Ok(None)
 }
 
 /// Describes the first partition that a lock has kept, if it was due a day ago. A nightly dump ends sooner.

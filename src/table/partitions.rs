@@ -1,7 +1,8 @@
 //! Decides whether all rows of one partition may be removed at once, for both the ring and daily partitions.
 //!
 //! `TRUNCATE` and `DROP TABLE` ignore snapshots and policies. The partition must therefore be locked against writes before
-//! its rows are counted, and no policy may hide a row from that count.
+//! its rows are counted, and no policy may hide a row from that count. A lock that blocks writers must never wait for a
+//! stronger one while others wait for it, because Postgres could then abort the application's transaction as deadlocked.
 
 use std::fmt;
 
@@ -21,8 +22,8 @@ pub(crate) enum Obstacle {
     Locked,
     /// The partition, the outbox or its policies have changed since they were inspected.
     Changed,
-    /// A foreign key references the partition.
-    Referenced,
+    /// The description of an [`Observer`].
+    Observed(String),
     /// The role lacks a privilege.
     Denied,
     /// Postgres has refused a statement with this message.
@@ -36,11 +37,27 @@ impl fmt::Display for Obstacle {
             Obstacle::Young => "it contains rows that are not old enough",
             Obstacle::Locked => "another transaction, such as a dump, has locked it",
             Obstacle::Changed => "the table or its row security has just changed",
-            Obstacle::Referenced => "a foreign key references it",
+            Obstacle::Observed(observer) => return write!(f, "{observer}, so its rows are deleted one by one"),
             Obstacle::Denied => "this role may not truncate it",
             Obstacle::Refused(message) => return write!(f, "Postgres has refused to remove its rows: {message}"),
         })
     }
+}
+
+/// Something that could tell the removal of a whole partition from the deletion of its rows, such as a trigger. The rows of
+/// such a table are deleted one by one, like those of a plain table.
+#[derive(Clone, Debug)]
+pub(crate) struct Observer {
+    pub description: String,
+    /// Whether it would even notice the removal of an empty partition.
+    minds_empty: bool,
+}
+
+/// Returns an observer of a ring or of a table with daily partitions. `slot` is the name of the outbox's slot.
+pub(crate) async fn observer(client: &Client, table: &TableFacts, slot: &str) -> Result<Option<Observer>, QueryError> {
+    let params: Params<'_> = &[&table.oid, &table.is_ring, &slot];
+    let found = query::read(client, &table.sql()).first(statement!(partitions, observer), params).await?;
+    Ok(found.map(|(description, minds_empty)| Observer { description, minds_empty }))
 }
 
 /// An old partition that still has its rows.
@@ -105,13 +122,18 @@ pub(super) async fn begin<'c>(
     query::to(client, "lock", partition).begin(&locks).await
 }
 
-/// Locks the partition against writes in the transaction from [`begin`], and returns its OID. `lock_timeout` is a
-/// `SET LOCAL` statement, which also applies to the later locks.
-pub(super) async fn block_writes(client: &Client, partition: &str, lock_timeout: &str) -> Result<u32, QueryError> {
+/// Locks the partition in the transaction from [`begin`], and returns its OID. `lock_timeout` is a `SET LOCAL` statement,
+/// which also applies to the later locks.
+pub(super) async fn lock(client: &Client, partition: &str, mode: &str, lock_timeout: &str) -> Result<u32, QueryError> {
     query::to(client, "lock", partition)
-        .batch(&format!("{lock_timeout}; LOCK TABLE {partition} IN SHARE MODE"))
+        .batch(&format!("{lock_timeout}; LOCK TABLE {partition} IN {mode} MODE"))
         .await?;
     oid_of(client, partition).await
+}
+
+/// Returns whether another transaction waits for this one's locks.
+pub(super) async fn blocks_others(client: &Client, table: &TableFacts, partition_oid: u32) -> Result<bool, QueryError> {
+    query::read(client, "pg_locks").one(statement!(partitions, blocks_others), &[&table.oid, &partition_oid]).await
 }
 
 pub(super) async fn oid_of(client: &Client, partition: &str) -> Result<u32, QueryError> {
@@ -135,6 +157,12 @@ pub(super) async fn obstacle(
     let Some(bounds) = read.first::<String>(statement!(partitions, bounds), params).await? else {
         return Ok(Some(Obstacle::Changed));
     };
+    if let Some(observer) = observer(client, table, &cleaner.outbox.name).await? {
+        let has_rows = cleaner.sql(statement!(partitions, has_rows), &[("in_partition", &bounds)]);
+        if observer.minds_empty || read.one(&has_rows, &[]).await? {
+            return Ok(Some(Obstacle::Observed(observer.description)));
+        }
+    }
     let has_no_receipt = cleaner.outbox.has_no_receipt_that_applies(client, Some(is_old)).await?;
     let words = [("in_partition", &*bounds), ("has_no_receipt", &has_no_receipt), ("is_due", is_old)];
     let count = cleaner.sql(statement!(partitions, rows_to_keep), &[&words[..], &evidence.words()].concat());

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::cleanup::{BY_INDEX, Cleaner, CleanupMode, CleanupUnsupported};
+use super::cleanup::{BY_INDEX, Cleaner};
 use super::creation_time;
 use super::evidence::HorizonEvidence;
-use super::partitions::{self, Obstacle};
+use super::partitions::{self, Observer, Obstacle};
 use crate::catalog::TableFacts;
 use crate::catalog::setup_plan::ring::POSITIONS;
 use crate::diagnosis::ErrorChainText as _;
@@ -21,12 +21,13 @@ use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 use crate::store::interval::integer_id;
 
+mod emptying;
 mod stall;
 
 /// The ring turns this often within the age of pruning. Of the other two partitions, one is being filled, and the other
 /// is a reserve.
 const TURNS_PER_AGE: u32 = 6;
-/// Readers of the outbox queue behind the request for `TRUNCATE`. Inserts do not.
+/// Other queries on the outbox queue behind a request for a lock. Inserts do not.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '100ms'";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 const UNDEFINED_COLUMN: &str = "42703";
@@ -43,6 +44,9 @@ pub(crate) struct Ring {
     /// `None` if the role may not read the sequence.
     position: Option<i64>,
     pub partitions: Vec<RingPartition>,
+    /// If there is one, the ring still turns, but no partition is emptied.
+    #[serde(skip)]
+    pub observer: Option<Observer>,
 }
 
 /// One partition of a [`Ring`].
@@ -53,7 +57,6 @@ pub(crate) struct RingPartition {
     /// The bounds of the partition, which are `None` for `MINVALUE` and `MAXVALUE`.
     from: Option<i64>,
     to: Option<i64>,
-    is_referenced: bool,
     #[serde(skip)]
     contents: Contents,
 }
@@ -102,15 +105,10 @@ pub(crate) fn period(age: Duration) -> Duration {
     age / TURNS_PER_AGE
 }
 
-/// Returns the age at which single rows are deleted. Otherwise, a few rows that must stay could pin every partition, and
-/// end all pruning.
-pub(crate) fn age_of_leftovers(age: Duration) -> Duration {
-    age.saturating_mul(2)
-}
-
-/// Returns the cleaner for the [`age_of_leftovers`].
-pub(crate) fn cleaner_of_leftovers(cleaner: &Cleaner, age: Duration) -> Result<Cleaner, CleanupUnsupported> {
-    Cleaner::new(&cleaner.outbox, CleanupMode::Delete { older_than: age_of_leftovers(age) })
+/// Returns the age at which single rows are deleted. Even without an observer, a few rows that must stay could otherwise
+/// pin every partition, and end all pruning.
+pub(crate) fn age_of_single_rows(age: Duration, observer: Option<&Observer>) -> Duration {
+    if observer.is_some() { age } else { age.saturating_mul(2) }
 }
 
 impl Ring {
@@ -119,6 +117,7 @@ impl Ring {
         client: &Client,
         table: &TableFacts,
         mapping: &Mapping,
+        slot: &str,
     ) -> Result<Option<Ring>, QueryError> {
         let name = table.sql();
         let read = query::read(client, &name);
@@ -140,12 +139,15 @@ impl Ring {
             ];
             let age = |seconds: Option<f64>| Duration::try_from_secs_f64(seconds.unwrap_or(0.0)).unwrap_or_default();
             partition.contents = match read.one_with(&settings, &fill(statement!(ring, contents), &words), &[]).await {
+                // The partition began while a clock was ahead, and would otherwise stay current until that time.
+                Ok((true, None, last @ Some(_))) => Contents::Rows { first_age: Duration::MAX, last_age: age(last) },
                 Ok((true, first, last)) => Contents::Rows { first_age: age(first), last_age: age(last) },
                 Ok((false, ..)) => Contents::Empty,
                 Err(error) if error.is_lock_timeout() => Contents::Unknown,
                 Err(error) => return Err(error),
             };
         }
+        ring.observer = partitions::observer(client, table, slot).await?;
         ring.table = name;
         Ok(Some(ring))
     }
@@ -159,8 +161,11 @@ impl Ring {
         self.at(self.position?)
     }
 
-    /// Returns the partitions that are not current, and whose highest id has reached the age.
+    /// Returns the partitions to empty: those that are not current, and whose highest id has reached the age.
     pub(crate) fn old(&self, age: Duration) -> Vec<RingPartition> {
+        if self.observer.is_some() {
+            return Vec::new();
+        }
         let Some(position) = self.position else { return Vec::new() };
         let closed = self.partitions.iter().filter(|partition| !partition.receives(position));
         closed.filter(|partition| partition.ended_before(age)).cloned().collect()
@@ -218,9 +223,6 @@ impl Ring {
         evidence: &HorizonEvidence,
         partition: &RingPartition,
     ) -> Result<Option<Obstacle>, QueryError> {
-        if partition.is_referenced {
-            return Ok(Some(Obstacle::Referenced));
-        }
         partitions::obstacle(client, cleaner, evidence, partition.oid, &cleaner.is_due()).await.or_else(as_obstacle)
     }
 
@@ -232,9 +234,6 @@ impl Ring {
         evidence: &HorizonEvidence,
         partition: &RingPartition,
     ) -> Result<Option<Obstacle>, QueryError> {
-        if partition.is_referenced {
-            return Ok(Some(Obstacle::Referenced));
-        }
         let obstacle = self.truncate(client, cleaner, evidence, partition).await.or_else(as_obstacle)?;
         if obstacle.is_none()
             && let Some(emptied) = self.partitions.iter_mut().find(|it| it.oid == partition.oid)
@@ -242,37 +241,6 @@ impl Ring {
             emptied.contents = Contents::Empty;
         }
         Ok(obstacle)
-    }
-
-    async fn truncate(
-        &self,
-        client: &Client,
-        cleaner: &Cleaner,
-        evidence: &HorizonEvidence,
-        partition: &RingPartition,
-    ) -> Result<Option<Obstacle>, QueryError> {
-        let table = &cleaner.outbox.table;
-        let name = &partition.name;
-        let query = query::to(client, "empty", name);
-        let transaction = partitions::begin(client, table, name).await?;
-        // Another process may have emptied the partition, and turned to it.
-        if partition.receives(self.read_position(client).await?) {
-            return Ok(Some(Obstacle::Changed));
-        }
-        let oid = partitions::block_writes(client, name, LOCK_TIMEOUT).await?;
-        if let Some(obstacle) = partitions::obstacle(client, cleaner, evidence, oid, &cleaner.is_due()).await? {
-            return Ok(Some(obstacle));
-        }
-        let outbox_oid = format!("{}::oid", table.oid);
-        let newest_file = fill(statement!(ring, newest_file), &[("outbox_oid", &outbox_oid)]);
-        let old_file: i64 = query.one(&newest_file, &[]).await?;
-        let words =
-            [("outbox_oid", &*outbox_oid), ("newest_file", &newest_file), ("old_file", &format!("{old_file}::int8"))];
-        let follow_file = fill(statement!(ring, follow_file), &words);
-        // The locks must not last until a standby has confirmed the commit.
-        let statements = format!("SET LOCAL synchronous_commit = local; TRUNCATE {name}; {follow_file}");
-        transaction.commit_with(&statements).await.map_err(|source| query.failed(source))?;
-        Ok(None)
     }
 
     /// Returns whether `role`, or else the session's role, may turn and empty the ring.

@@ -216,6 +216,28 @@ async fn a_locked_day_is_kept_and_fails_the_command_only_when_it_is_a_day_overdu
 }
 
 #[tokio::test]
+async fn a_day_with_a_delete_trigger_is_dropped_only_after_its_rows_were_deleted() {
+    let outbox =
+        TestOutbox::new("cleanup_archived_day", &daily_table_without_comment("\"outbox_messages_p\"YYYYMMDD")).await;
+    outbox
+        .sql(
+            "COMMENT ON TABLE outbox_messages IS 'walpost: a partition for each day';
+             CREATE TABLE past PARTITION OF outbox_messages FOR VALUES FROM ('2020-01-01') TO ('2020-01-02');
+             CREATE TABLE archive (LIKE outbox_messages);
+             CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO archive SELECT old.*; RETURN NULL; END';
+             CREATE TRIGGER keep AFTER DELETE ON outbox_messages FOR EACH ROW EXECUTE FUNCTION keep()",
+        )
+        .await;
+    let row = "(aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', 'b', 'c', '2020-01-01')";
+    outbox.sql(&format!("INSERT INTO outbox_messages {row}")).await;
+    outbox.confirm().await;
+    assert_eq!(outbox.prune("--yes").await.unwrap()["deleted"], 1);
+    outbox.prune("--yes").await.unwrap();
+    assert_eq!(outbox.one("SELECT count(*) || ' ' || (to_regclass('past') IS NULL) FROM archive").await, "1 true");
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
 async fn the_marks_of_a_polling_relay_are_read_by_id_and_by_message_id() {
     let outbox = TestOutbox::new("cleanup_marks", &[DEFAULT_TABLE, ADD_MARK].concat()).await;
     let inspected = outbox.cleaner(CleanupMode::Mark).await.outbox;

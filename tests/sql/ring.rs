@@ -113,22 +113,67 @@ async fn a_partition_is_emptied_only_if_it_is_not_current_and_all_rows_are_old_a
 
 #[tokio::test]
 async fn rows_are_deleted_at_twice_the_age_if_no_partition_can_be_emptied() {
-    let schema = format!(
-        "{RING} CREATE TABLE notes (id bigint, part smallint, FOREIGN KEY (id, part) REFERENCES outbox_messages)"
-    );
-    let outbox = TestOutbox::new("ring_leftovers", &schema).await;
+    let outbox = TestOutbox::new("ring_leftovers", RING).await;
     add(&outbox, "twice", 125).await;
+    add(&outbox, "parked", 125).await;
     add(&outbox, "once", 115).await;
+    outbox.park("parked").await;
     turn_to(&outbox, 1).await;
     outbox.confirm().await;
-    let report = prune(&outbox).await;
-    assert_eq!(report["kept_partitions"][0]["reason"], "a foreign key references it");
-    assert_eq!(outbox.names().await, "once");
-    assert!(complaint(&outbox).await.contains("a foreign key"));
+    assert_eq!(prune(&outbox).await["kept_partitions"][0]["name"], "outbox_messages_r0");
+    assert_eq!(outbox.names().await, "parked once");
 
-    outbox.sql("DROP TABLE notes; ALTER SEQUENCE outbox_messages_ring OWNED BY NONE").await;
+    outbox.sql("ALTER SEQUENCE outbox_messages_ring OWNED BY NONE").await;
     assert!(complaint(&outbox).await.contains("is not a ring"));
     assert_eq!(prune(&outbox).await["deleted"], 1);
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
+async fn rows_are_deleted_one_by_one_at_their_age_if_anything_could_notice_a_truncation() {
+    let noop = "CREATE FUNCTION noop() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';";
+    let outbox = TestOutbox::new("ring_observers", &format!("{RING} {noop}")).await;
+    outbox.sql("SELECT pg_create_logical_replication_slot('ring_subscriber', 'pgoutput')").await;
+    let trigger = |event: &str, table: &str| {
+        let creation = format!("CREATE TRIGGER t AFTER {event} ON {table} EXECUTE FUNCTION noop()");
+        (creation, format!("DROP TRIGGER t ON {table}"))
+    };
+    let publication = |rest: &str| (format!("CREATE PUBLICATION p FOR {rest}"), "DROP PUBLICATION p".to_owned());
+    let foreign_key =
+        "CREATE TABLE notes (id bigint, part smallint, FOREIGN KEY (id, part) REFERENCES outbox_messages)";
+    for ((creation, removal), notices) in [
+        (trigger("DELETE", "outbox_messages"), true),
+        (trigger("TRUNCATE", "outbox_messages_r0"), true),
+        (trigger("INSERT OR TRUNCATE", "outbox_messages"), false),
+        ((foreign_key.to_owned(), "DROP TABLE notes".to_owned()), true),
+        (publication("TABLE outbox_messages WITH (publish_via_partition_root)"), true),
+        (publication("ALL TABLES WITH (publish = 'insert, truncate')"), true),
+        (publication("ALL TABLES"), false),
+    ] {
+        turn_to(&outbox, 0).await;
+        add(&outbox, "old", 70).await;
+        turn_to(&outbox, 1).await;
+        outbox.sql(&creation).await;
+        outbox.confirm().await;
+        let report = prune(&outbox).await;
+        assert_eq!(report["deleted"], u64::from(notices), "{creation}");
+        assert_eq!(report["emptied"] == json!([]), notices, "{creation}");
+        assert_eq!(complaint(&outbox).await, "");
+        outbox.sql(&removal).await;
+    }
+    slot::drop(&outbox.client, "ring_subscriber").await.unwrap();
+    outbox.clean_up().await;
+}
+
+#[tokio::test]
+async fn the_ring_turns_when_ordinary_rows_follow_a_hundred_from_the_future() {
+    let outbox = TestOutbox::new("ring_future", RING).await;
+    for _ in 0..100 {
+        add(&outbox, "future", -600_000).await;
+    }
+    assert_eq!(prune(&outbox).await["turned_to"], Value::Null);
+    add(&outbox, "ordinary", 0).await;
+    assert_eq!(prune(&outbox).await["turned_to"], "outbox_messages_r1");
     outbox.clean_up().await;
 }
 

@@ -37,7 +37,7 @@ async fn check_ring(
 ) -> Result<Option<CheckResult>, QueryError> {
     // Another check reports settings that do not match the table.
     let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
-    let Some(ring) = Ring::read(session, facts, &mapping).await? else { return Ok(None) };
+    let Some(ring) = Ring::read(session, facts, &mapping, table.postgres.outbox_name()).await? else { return Ok(None) };
     let name = &ring.table;
     if let Some(missing) = ring.missing_partition() {
         let severity = if ring.lacks_current() { CheckSeverity::Fail } else { CheckSeverity::Warn };
@@ -49,7 +49,7 @@ async fn check_ring(
         return Ok(Some(CheckResult::warn(NAME, saw, REJECTS, remedy)));
     }
     let current = ring.current().map_or("an unknown partition", |partition| &partition.name);
-    let state = format!("new rows of the ring {name} go to {current}");
+    let mut state = format!("new rows of the ring {name} go to {current}");
     let is_pruned = table.own.prune.older_than.is_some() || table.is_pruned_by_relay();
     if !is_pruned || table.own.after_publish == AfterPublish::Delete {
         return Ok(Some(CheckResult::ok(NAME, format!("{state}, and these settings do not turn it"))));
@@ -61,6 +61,9 @@ async fn check_ring(
                 format!("run `{}` as the owner of the table, with the relay's settings", grants_command_for(&role));
             return Ok(Some(CheckResult::warn(NAME, saw, GROWS, remedy)));
         }
+    }
+    if let Some(observer) = &ring.observer {
+        state += &format!(", and old rows are deleted one by one, because {}", observer.description);
     }
     // Without the relay's age, only the relay's own warning shows a stall.
     Ok(Some(match table.own.prune.older_than.and_then(|age| ring.stall(age, &[])) {

@@ -10,7 +10,7 @@ use crate::commands::Console;
 use crate::config::Table;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::postgres::{SqlSession, grants_command};
-use crate::table::cleanup::{Cleaner, DueRowCounts};
+use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
 use crate::table::criteria::RowCriteria;
 use crate::table::days;
 use crate::table::evidence::HorizonEvidence;
@@ -78,7 +78,24 @@ impl PruneArgs {
         }
     }
 
-    /// Empties the old partitions of a ring, turns it, and deletes the rows that have reached twice the age.
+    /// Creates the coming days of a table whose rows are deleted one by one, and drops those that earlier runs have emptied.
+    pub(super) async fn maintain_days(
+        &self,
+        session: &SqlSession,
+        cleaner: &Cleaner,
+        older_than: Duration,
+    ) -> Fallible {
+        if self.dry_run || !self.yes {
+            return Ok(());
+        }
+        let facts = &cleaner.outbox.table;
+        days::create_ahead(session, facts).await?;
+        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
+        days::drop_published(session, cleaner, evidence, days::old(session, facts, older_than).await?).await?;
+        Ok(())
+    }
+
+    /// Empties the old partitions of a ring, turns it, and deletes the rows that have reached the age of single rows.
     pub(super) async fn prune_ring(
         &self,
         session: &SqlSession,
@@ -112,7 +129,7 @@ impl PruneArgs {
             let remedy = format!("run `{}` as its owner, with the setting prune.older_than", grants_command());
             tracing::warn!("this role may not turn or empty the ring {}; {remedy}", ring.table);
         }
-        let (leftovers, evidence_of_leftovers) = self.select_leftovers(session, cleaner, older_than).await?;
+        let (leftovers, evidence_of_leftovers) = self.select_leftovers(session, cleaner, &ring, older_than).await?;
         let deleted = self.delete_rows(session, &leftovers, &evidence_of_leftovers, 0).await?;
         let kept = pinning_rows(session, cleaner, &evidence, &pruned).await?;
         if self.json {
@@ -135,10 +152,11 @@ impl PruneArgs {
         &self,
         session: &SqlSession,
         cleaner: &Cleaner,
+        ring: &Ring,
         older_than: Duration,
     ) -> Fallible<(Cleaner, HorizonEvidence)> {
-        let mut leftovers = ring::cleaner_of_leftovers(cleaner, older_than)?;
-        let age = ring::age_of_leftovers(older_than);
+        let age = ring::age_of_single_rows(older_than, ring.observer.as_ref());
+        let mut leftovers = Cleaner::new(&cleaner.outbox, CleanupMode::Delete { older_than: age })?;
         let evidence = self.select_rows(session, &mut leftovers, age, &RowCriteria::default()).await?;
         Ok((leftovers, evidence))
     }
@@ -159,7 +177,7 @@ impl PruneArgs {
             preview.add(partition.name, obstacle);
         }
         let next = ring.next(older_than).map(|partition| &partition.name);
-        let (leftovers, evidence_of_leftovers) = self.select_leftovers(session, cleaner, older_than).await?;
+        let (leftovers, evidence_of_leftovers) = self.select_leftovers(session, cleaner, ring, older_than).await?;
         let rows = leftovers.count(session, &evidence_of_leftovers).await?.with_evidence;
         let kept = pinning_rows(session, cleaner, evidence, &preview).await?;
         let has_work = !preview.removed.is_empty() || next.is_some() || rows > 0;
@@ -179,7 +197,13 @@ impl PruneArgs {
             if let Some(partition) = next {
                 writeln!(console, "the ring can turn to {partition}")?;
             }
-            writeln!(console, "{} can be deleted in any partition, at twice that age", counted(rows, "row"))?;
+            let rows = counted(rows, "row");
+            match &ring.observer {
+                Some(observer) => {
+                    writeln!(console, "{rows} can be deleted one by one, because {}", observer.description)?
+                }
+                None => writeln!(console, "{rows} can be deleted in any partition, at twice that age")?,
+            }
             list_kept(&preview, console)?;
             self.explain(&kept, console)?;
             if is_done { Ok(()) } else { console.confirm("yes", "delete them") }

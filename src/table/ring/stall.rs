@@ -48,18 +48,15 @@ impl Ring {
         let is_full = format!("{stopped}: no other partition is empty");
         Some(match not_emptied {
             Some(Diagnosis { reason, remedy }) => Diagnosis::new(format!("{is_full}, and {reason}"), remedy),
-            None if self.old(age).is_empty() => Diagnosis::new(format!("{is_full} or old enough"), AWAIT_AGE),
+            None if self.observer.is_none() && self.old(age).is_empty() => {
+                Diagnosis::new(format!("{is_full} or old enough"), AWAIT_AGE)
+            }
             None => Diagnosis::new(is_full, SEE_REASONS),
         })
     }
 
     fn stopped_emptying(&self, age: Duration, grace: Duration, kept: &[KeptPartition]) -> Option<Diagnosis> {
         let stopped = format!("the ring {} has stopped emptying", self.table);
-        if self.partitions.iter().any(|partition| partition.is_referenced) {
-            let reason =
-                format!("{stopped}, because a foreign key references it, so rows are deleted at twice the age");
-            return Some(Diagnosis::new(reason, "drop the foreign key"));
-        }
         let overdue = age.saturating_add(grace);
         for partition in self.old(overdue) {
             let Some(kept) = kept.iter().find(|kept| kept.name == partition.name) else {
@@ -69,13 +66,11 @@ impl Ring {
             let remedy = match kept.obstacle {
                 // A dump may begin at any time, and ends by itself.
                 Obstacle::Locked if !partition.ended_before(overdue.saturating_add(grace)) => continue,
-                Obstacle::Changed => continue,
+                Obstacle::Changed | Obstacle::Observed(_) => continue,
                 Obstacle::Locked => "find that transaction in pg_locks, and end it",
                 Obstacle::Unpublished => SEE_REASONS,
                 Obstacle::Young => "correct the creation time of those rows, or wait until they are old",
-                Obstacle::Referenced | Obstacle::Denied | Obstacle::Refused(_) => {
-                    "correct this as the owner of the table"
-                }
+                Obstacle::Denied | Obstacle::Refused(_) => "correct this as the owner of the table",
             };
             return Some(Diagnosis::new(format!("{stopped}: {kept}"), remedy));
         }

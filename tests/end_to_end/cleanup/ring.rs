@@ -1,5 +1,6 @@
 //! A relay that owns nothing turns and empties a ring, without making an insert wait or removing an unpublished row.
 
+mod application;
 mod incidents;
 
 use kit::*;
@@ -56,6 +57,26 @@ pub(crate) fn emptied(outbox: &ShortPayloadOutbox) -> String {
     Vec::from_iter(names).join(" ").replace("outbox_messages_", "")
 }
 
+/// Starts `prune`, and holds it in its count until `nextval('gate')`. The count reads the checkpoint, whose policy waits.
+fn hold_in_count(outbox: &ShortPayloadOutbox) -> Walpost {
+    outbox.sql.execute(
+        "create sequence gate; grant select on gate to relay;
+         create function wait_at_gate() returns bool language plpgsql as $$ begin
+             while current_query() ^@ 'SELECT count(*), count(*) FILTER' and not (select is_called from gate) loop
+                 perform pg_sleep_for('10 ms');
+             end loop;
+             return true;
+         end $$;
+         alter table walpost.checkpoint enable row level security;
+         create policy gate on walpost.checkpoint using (wait_at_gate())",
+    );
+    let prune = outbox.walpost("prune --yes").spawn();
+    wait_for(seconds(30), "the count", || {
+        outbox.sql.is_true("select count(*) > 0 from pg_stat_activity where wait_event = 'PgSleep'")
+    });
+    prune
+}
+
 #[test]
 fn the_relay_takes_the_ring_around_and_reports_when_it_may_not_slow() {
     let postgres = Postgres::start_major(MAJOR);
@@ -110,22 +131,7 @@ fn no_row_can_enter_a_partition_between_its_count_and_its_truncation() {
     assert_eq!(beside_a_dump["kept_partitions"][0]["name"], "outbox_messages_r0");
     application.execute("commit");
 
-    // The count reads the checkpoint, and a policy holds it there until the gate opens.
-    outbox.sql.execute(
-        "create sequence gate; grant select on gate to relay;
-         create function wait_at_gate() returns bool language plpgsql as $$ begin
-             while current_query() ^@ 'SELECT count(*), count(*) FILTER' and not (select is_called from gate) loop
-                 perform pg_sleep_for('10 ms');
-             end loop;
-             return true;
-         end $$;
-         alter table walpost.checkpoint enable row level security;
-         create policy gate on walpost.checkpoint using (wait_at_gate())",
-    );
-    let prune = outbox.walpost("prune --yes").spawn();
-    wait_for(seconds(30), "the count", || {
-        outbox.sql.is_true("select count(*) > 0 from pg_stat_activity where wait_event = 'PgSleep'")
-    });
+    let prune = hold_in_count(&outbox);
     application.execute(&insertion("outbox_messages", 2, "0 s"));
     let late_row = application.try_execute(&insertion("outbox_messages_r0", 3, "0 s")).unwrap_err();
     assert_eq!(late_row.code().map(|code| code.code()), Some("55P03"));

@@ -2,6 +2,7 @@
 //! key must have the same first arrivals and the same last record, and pruning must then remove exactly the published
 //! rows. Only the steps that the manual names may need a command. A scheduled event must be neither early nor lost,
 //! and must not arrive after its cancellation. A replay must leave a key with its newest event, or send nothing.
+//! No transaction that reads, updates or deletes outbox rows may fail because of walpost.
 
 use std::thread;
 
@@ -14,6 +15,7 @@ mod replays;
 mod ring;
 mod run;
 mod scheduled;
+mod writers;
 
 use history::History;
 

@@ -69,7 +69,7 @@ pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrival
     if history.has_batch_job {
         start_batch_job([postgres.sql("postgres"), postgres.sql("postgres")]);
     }
-    history.steps.iter().for_each(|step| run.apply(*step));
+    history.steps.iter().for_each(|step| run.beside_writers(*step, |run| run.apply(*step)));
     run.finish()
 }
 
