@@ -144,6 +144,9 @@ impl Mapping {
                 }
             }
         }
+        if let Some(table) = table {
+            mapping.note_lost_topic_column(relation, table);
+        }
         mapping.check_absent(relation, columns)?;
         for field in Field::ALL {
             if mapping.found(field).is_some() {

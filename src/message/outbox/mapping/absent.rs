@@ -3,7 +3,7 @@
 
 use super::inference::stored_for;
 use super::{Mapping, RelationSource};
-use crate::config::{Columns, Preset, Table};
+use crate::config::{Columns, Preset, Settings, Table};
 use crate::message::outbox::mapping_error::{MappingError, VanishedColumn, column_names, table_name};
 use crate::message::outbox::{Field, FieldReader};
 use crate::pgoutput::{Column, Relation};
@@ -54,6 +54,20 @@ fn may_predate(relation: &Relation, names: &[String], in_catalog: &[String]) -> 
 }
 
 impl Mapping {
+    /// Notes the absence of the column that has supplied the topic for lack of an aggregate type.
+    pub(super) fn note_lost_topic_column(&mut self, relation: &Relation, table: &Table) {
+        let columns = &table.own.columns;
+        let Some(name) = stored_for(columns, None).and_then(|stored| stored.topic_column.as_ref()) else { return };
+        let has_other_source = self.found(Field::Topic).is_some()
+            || self.found(Field::AggregateType).is_some()
+            || table.own.topic != Settings::default().main.topic;
+        let is_lost = Field::Topic.is_detected(columns) && FieldReader::column(relation, name).is_none();
+        let is_noted = self.absent.iter().any(|column| column.field == Field::Topic);
+        if is_lost && !has_other_source && !is_noted {
+            self.absent.push(VanishedColumn { field: Field::Topic, names: vec![name.clone()] });
+        }
+    }
+
     /// Fails if a column is absent, unless the rows are from the WAL and can be older than the column.
     pub(super) fn check_absent(&self, relation: &Relation, columns: &Columns) -> Result<(), MappingError> {
         let is_excused = |column: &VanishedColumn| {
@@ -84,4 +98,46 @@ fn vanished(relation: &Relation, columns: Vec<VanishedColumn>) -> Result<(), Map
         return Ok(());
     }
     Err(MappingError::Vanished { table: table_name(relation), columns, existing: column_names(relation) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Outbox;
+    use crate::message::outbox::tests::relation;
+
+    /// Returns a table whose mapping was stored when it had these columns, which it still has.
+    fn stored(names: &[&str]) -> Table {
+        let mut table = Outbox::declared(&Settings::default()).reference_table();
+        let first = relation(names);
+        let mapping = Mapping::of_table(&first, &table).unwrap();
+        table.own.columns.inferred = Some(mapping.inferred(&first, &table.own.columns));
+        table.own.columns.stored.in_catalog = column_names(&first);
+        table
+    }
+
+    #[test]
+    fn no_other_column_takes_the_place_of_one_that_has_vanished() {
+        for (before, after, lost) in [
+            (["id", "aggregate_id", "payload", "data"], ["id", "aggregate_id", "old", "data"], "payload"),
+            (["id", "aggregate_id", "payload", "key"], ["id", "old", "payload", "key"], "aggregate_id"),
+            (["id", "aggregate_id", "payload", "uuid"], ["old", "aggregate_id", "payload", "uuid"], "id"),
+            (["id", "aggregate_id", "payload", "queue"], ["id", "aggregate_id", "payload", "exchange"], "queue"),
+        ] {
+            let (table, after) = (stored(&before), relation(&after));
+            for result in [Mapping::of_table(&after, &table), Mapping::of_stream(&after, &table)] {
+                let error = result.unwrap_err().to_string();
+                assert!(error.contains(&format!("lacks the column \"{lost}\"")), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_row_may_be_older_than_a_column_even_if_an_earlier_column_was_dropped_since() {
+        let table = stored(&["id", "aggregate_id", "payload", "topic"]);
+        let older = relation(&["id", "dropped", "aggregate_id", "payload"]);
+        let mapping = Mapping::of_stream(&older, &table).unwrap();
+        assert_eq!(mapping.lacking(), ["topic"]);
+        assert!(mapping.require_all_columns(&older, &table).is_err());
+    }
 }

@@ -129,7 +129,8 @@ impl Mapping {
             let chosen = column.map(|it| InferredColumn { column: it.name.clone(), by_name: self.is_by_name(field) });
             fields.insert(field.name().to_owned(), chosen);
         }
-        let topic_column = self.topic_column.as_ref().map(|column| column.name().to_string());
+        let detected = self.topic_column.as_ref().map(|column| column.name().to_string());
+        let topic_column = stored.map_or(detected, |stored| stored.topic_column.clone());
         InferredMapping { preset: self.preset, preset_is_set: self.preset_is_set, fields, topic_column }
     }
 
