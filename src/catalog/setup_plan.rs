@@ -21,13 +21,6 @@ const LOCK_TIMEOUT: &str = "500ms";
 /// Sets the timeout for locks that block no writer. Postgres cancels an autovacuum only after `deadlock_timeout`.
 pub const WAIT_FOR_VACUUM: &str = "SET LOCAL lock_timeout = '5s'";
 
-/// The ways in which walpost can partition its own table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Partitioning {
-    Ring,
-    Days,
-}
-
 /// The state that `setup` should reach.
 #[derive(Clone, Debug)]
 pub struct DesiredState<'a> {
@@ -44,8 +37,8 @@ pub struct DesiredState<'a> {
     pub removes_list: bool,
     /// Create the table in this preset's form if it does not exist.
     pub create_table: Option<Preset>,
-    /// Create the table with partitions. Only walpost's own form supports this.
-    pub partitioning: Option<Partitioning>,
+    /// Create the table as a ring of partitions. Only walpost's own form supports this.
+    pub creates_ring: bool,
     /// Grant this role the privileges that a relay needs.
     pub grants: Option<&'a str>,
     /// The condition that a row must meet to be published.
@@ -76,7 +69,7 @@ impl<'a> DesiredState<'a> {
             all_columns: false,
             removes_list: false,
             create_table: None,
-            partitioning: None,
+            creates_ring: false,
             grants: None,
             row_filter: None,
             add_row_filter: false,
@@ -254,24 +247,19 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
 /// Returns the statements that create the outbox table.
 fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -> String {
     let table = name.to_string();
-    let create = |file: &str| {
+    let mut statements = if wanted.creates_ring {
+        // Before Postgres 17, a partitioned table cannot have an identity column.
+        vec![ring::creation(name), exposure::close_new_partitions(&table), sequence_rights(&table)]
+    } else {
         // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
-        let unguarded = Vec::from_iter(file.lines().filter(|line| !line.contains("$index$")));
+        let unguarded = Vec::from_iter(table_file(preset).lines().filter(|line| !line.contains("$index$")));
         let file = unguarded.join("\n").replace("IF NOT EXISTS outbox_recent_rows ", "");
         let words = [
             ("outbox_messages", &*table),
             ("table_text", &quote_literal(&table)),
             (update_trigger::FUNCTION, &update_trigger::function(name)),
         ];
-        fill(&file.replace("'outbox_messages'", "table_text"), &words)
-    };
-    // Before Postgres 17, a partitioned table cannot have an identity column.
-    let mut statements = match wanted.partitioning {
-        Some(Partitioning::Ring) => {
-            vec![ring::creation(name), exposure::close_new_partitions(&table), sequence_rights(&table)]
-        }
-        Some(Partitioning::Days) => vec![create(BY_DAY), sequence_rights(&table), day_routines::creation(&table)],
-        None => vec![create(table_file(preset))],
+        vec![fill(&file.replace("'outbox_messages'", "table_text"), &words)]
     };
     if let Some(mark) = wanted.grant_update.iter().flatten().find(|mark| !preset_table(preset).has_column(mark)) {
         statements.push(format!("ALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark)));
@@ -437,8 +425,6 @@ pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32)
 pub fn sequence_rights(table: &str) -> String {
     block(statement!(setup, sequence_rights), &[("table_text", &quote_literal(table))])
 }
-
-const BY_DAY: &str = include_str!("../../sql/001_outbox_table_by_day.sql");
 
 fn table_file(preset: Preset) -> &'static str {
     match preset {

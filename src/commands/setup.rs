@@ -143,7 +143,7 @@ impl SetupArgs {
         let cleanup = CleanupMode::asked_for(table);
         DesiredState {
             create_table: self.create_table.then(|| table.own.preset.unwrap_or(Preset::Walpost)),
-            partitioning: self.partition_by.map(PartitionBy::partitioning),
+            creates_ring: self.partition_by == Some(PartitionBy::Ring),
             all_columns: self.all_columns,
             removes_list: !self.at_start,
             grants: self.grants.as_deref(),

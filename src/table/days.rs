@@ -159,7 +159,7 @@ pub(crate) async fn is_by_day(client: &Client, table: &TableFacts) -> Result<boo
 }
 
 /// Returns the qualified names of all partitions.
-pub(crate) async fn partitions(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+async fn partitions(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
     query::read(client, &table.sql()).all(statement!(days, partitions), &[&table.oid]).await
 }
 

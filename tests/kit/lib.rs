@@ -47,7 +47,7 @@ pub use kafka::{Kafka, alter_topic};
 pub use kafka_builder::{AUTHORIZER, OAUTHBEARER, SCRAM_PASSWORD, SCRAM_USER};
 pub use murmur2::partition;
 pub use numbered::NumberedOutbox;
-pub use outbox::{OutboxRow, TABLES, TablePreset, insert};
+pub use outbox::{DAILY_TABLE, OutboxRow, TABLES, TablePreset, insert};
 pub use patroni::Patroni;
 pub use postgres::{Postgres, ShutdownMode, children_of, listening};
 pub use producer::Producer;

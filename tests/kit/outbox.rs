@@ -37,6 +37,9 @@ pub struct OutboxRow {
     pub headers: String,
 }
 
+/// Creates the table with daily partitions of an earlier release. `walpost setup` adds its partitions.
+pub const DAILY_TABLE: &str = include_str!("../fixtures/daily_table.sql");
+
 impl TablePreset {
     /// Returns walpost's name for this preset.
     pub fn preset(self) -> &'static str {

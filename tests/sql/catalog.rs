@@ -43,7 +43,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
             grant_update: None,
             grant_delete: false,
             grant_drop: false,
-            partitioning: None,
+            creates_ring: false,
             key: Vec::new(),
             all_columns: false,
             removes_list: false,

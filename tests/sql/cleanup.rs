@@ -111,7 +111,7 @@ async fn an_old_day_is_dropped_only_if_all_of_its_rows_have_evidence() {
         format!("CREATE TABLE {name} PARTITION OF outbox_messages FOR VALUES FROM ('{from} UTC') TO ('{to} UTC');")
     };
     let schema = [
-        include_str!("../../sql/001_outbox_table_by_day.sql"),
+        include_str!("../fixtures/daily_table.sql"),
         &day("second", "2020-01-02", "2020-01-03"),
         &day("first", "2020-01-01", "2020-01-02"),
         &day("third", "2020-01-03", "2020-01-04"),
@@ -140,7 +140,7 @@ async fn an_old_day_is_dropped_only_if_all_of_its_rows_have_evidence() {
 
 /// Creates the daily table without its comment, and with a partition only for today.
 fn daily_table_without_comment(partition_name: &str) -> String {
-    let table = include_str!("../../sql/001_outbox_table_by_day.sql");
+    let table = include_str!("../fixtures/daily_table.sql");
     format!(
         "{table} COMMENT ON TABLE outbox_messages IS NULL; SET LOCAL timezone = 'UTC'; DO $$ BEGIN EXECUTE format( \
          'CREATE TABLE %I PARTITION OF outbox_messages FOR VALUES FROM (%L) TO (%L)', \
@@ -201,7 +201,7 @@ async fn a_locked_day_is_kept_and_fails_the_command_only_when_it_is_a_day_overdu
              now() - interval '{from}', now() - interval '{to}'); END $$"
         )
     };
-    let outbox = TestOutbox::new("cleanup_locked_day", include_str!("../../sql/001_outbox_table_by_day.sql")).await;
+    let outbox = TestOutbox::new("cleanup_locked_day", include_str!("../fixtures/daily_table.sql")).await;
     let dump = connect(&outbox.config).await;
     outbox.sql(&day("due", "25 h", "24 h")).await;
     dump.batch_execute("BEGIN; LOCK ONLY outbox_messages IN ACCESS SHARE MODE").await.unwrap();

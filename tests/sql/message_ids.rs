@@ -27,10 +27,9 @@ async fn warning(database: &TestDatabase) -> Option<CheckResult> {
 async fn every_table_with_a_default_gets_time_ordered_ids() {
     let database = TestDatabase::new("ordered_ids").await;
     let own_columns = "(aggregate_type, aggregate_id, event_type) VALUES ('a', 'b', 'c') RETURNING message_id::text";
-    let by_day = include_str!("../../sql/001_outbox_table_by_day.sql");
     for (table, insert) in [
         (include_str!("../../sql/001_outbox_table.sql"), own_columns),
-        (&format!("{by_day} CREATE TABLE any_day PARTITION OF outbox_messages DEFAULT"), own_columns),
+        (include_str!("../../sql/001_outbox_table_ring.sql"), own_columns),
         (include_str!("../../sql/001_outbox_table_debezium.sql"), "VALUES (DEFAULT, 'a', 'b', 'c') RETURNING id::text"),
     ] {
         database.sql(table).await;

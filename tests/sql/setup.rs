@@ -78,16 +78,16 @@ async fn the_insert_privilege_suffices_for_a_table_created_by_setup() {
         )
         .await;
     let tables = [
-        ("\"o'neil\".by_day", Preset::Walpost, true, "'a', 'b', 'c', '1'"),
+        ("\"o'neil\".ring", Preset::Walpost, true, "'a', 'b', 'c', '1'"),
         ("laravel", Preset::Laravel, false, "'a', 'b', 'c', '1', gen_random_uuid()"),
     ];
-    for (table, preset, by_day, values) in tables {
+    for (table, preset, is_ring, values) in tables {
         let mut settings = database.settings();
         settings.main.name = table.to_owned();
-        settings.postgres.publication = format!("walpost_{by_day}");
+        settings.postgres.publication = format!("walpost_{is_ring}");
         settings.main.preset = Some(preset);
-        let install = if by_day { vec![OptionalObject::Record] } else { Vec::new() };
-        let options = SetupArgs { partition_by: by_day.then_some(PartitionBy::Day), install, ..create_table() };
+        let install = if is_ring { vec![OptionalObject::Record] } else { Vec::new() };
+        let options = SetupArgs { partition_by: is_ring.then_some(PartitionBy::Ring), install, ..create_table() };
         let (result, said) = database.setup_with(&settings, &options).await;
         result.unwrap_or_else(|error| panic!("{error:?} after {said}"));
         database
@@ -97,10 +97,10 @@ async fn the_insert_privilege_suffices_for_a_table_created_by_setup() {
             ))
             .await;
         let columns = "aggregate_type, aggregate_id, event_type, payload";
-        let columns = if by_day { columns.to_owned() } else { format!("{columns}, message_id") };
+        let columns = if is_ring { columns.to_owned() } else { format!("{columns}, message_id") };
         let app = database.as_role("walpost_sql_app").await;
         app.batch_execute(&format!("INSERT INTO {table} ({columns}) VALUES ({values})")).await.unwrap();
-        if by_day {
+        if is_ring {
             app.batch_execute("SELECT walpost.record('a', 'b', 'c', '1')").await.unwrap();
         }
         slot::drop(&database.client, &database.slot).await.unwrap();

@@ -43,9 +43,9 @@ impl Incident {
         if self == Incident::MistypedEvent { 5 } else { EVENTS_PER_SECOND }
     }
 
-    /// Returns the value of `--partition-by`. Only daily partitions change at midnight.
-    pub fn partitioning(self) -> &'static str {
-        if self == Incident::Midnight { "day" } else { "ring" }
+    /// Returns whether the table has daily partitions instead of a ring. Only those change at midnight.
+    pub fn has_daily_partitions(self) -> bool {
+        self == Incident::Midnight
     }
 
     /// Returns the seconds that Kafka needed to elect new leaders, if it had to.

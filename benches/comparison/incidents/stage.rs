@@ -76,7 +76,7 @@ impl<'a> Stage<'a> {
             began_s: 0.0,
         };
         stage.create_topic(&aggregate_type);
-        stage.create_table(incident.partitioning());
+        stage.create_table(incident.has_daily_partitions());
         stage.add_replica();
         stage.writer = Some(Writer::at_rate(url, aggregate_type, incident.events_per_second()));
         stage.warm_up();
@@ -104,8 +104,12 @@ impl<'a> Stage<'a> {
         self.topics.push(topic);
     }
 
-    fn create_table(&self, partitioning: &str) {
-        self.walpost("setup --create-table --partition-by").arg(partitioning).succeeds(seconds(60));
+    fn create_table(&self, has_daily_partitions: bool) {
+        if has_daily_partitions {
+            self.sql().execute(kit::DAILY_TABLE);
+        }
+        // The command keeps a table that exists.
+        self.walpost("setup --create-table --partition-by ring").succeeds(seconds(60));
         if self.peer.polls() {
             self.walpost("teardown --yes").succeeds(seconds(60));
             self.sql().execute(

@@ -11,7 +11,9 @@ const ROUNDS: u64 = 20;
 const BATCH_ROWS: u64 = 100;
 
 pub(super) fn measure(binaries: &Binaries, partition_rows: u64) -> Outcome {
-    let databases = [RING, "--partition-by day"].map(|options| Database::start(binaries, options, false));
+    let databases = [RING, ""].map(|options| Database::start(binaries, options, false));
+    databases[1].sql.execute(&format!("drop table outbox_messages; {}", kit::DAILY_TABLE));
+    databases[1].walpost("setup").succeeds(kit::seconds(60));
     // A sequence that has never been set would be a special case.
     databases[0].sql.execute("select setval('outbox_messages_ring', 1)");
     let single_rows = partition_rows / 100;

@@ -1,6 +1,6 @@
 //! Builds the statements that give a relay's role its privileges.
 
-use super::{CurrentState, DesiredState, Partitioning, day_routines, ring};
+use super::{CurrentState, DesiredState, day_routines, ring};
 use crate::catalog::RelationKind;
 use crate::names::{TableName, quote_ident};
 use crate::sql::fill;
@@ -32,20 +32,27 @@ pub(super) fn statements(
     if wanted.grant_delete {
         statements.push(format!("GRANT DELETE ON TABLE {table} TO {role};"));
     }
-    if may_have(Partitioning::Days, wanted, present) {
+    if may_have_days(wanted, present) {
         statements.push(day_routines::grants(&table, role, wanted.grant_drop));
     }
-    if wanted.grant_drop && may_have(Partitioning::Ring, wanted, present) {
+    if wanted.grant_drop && may_be_ring(wanted, present) {
         statements.push(ring::grants(&table, role));
     }
     statements.join("\n")
 }
 
-/// Returns whether the table can have such partitions when the plan runs.
-fn may_have(partitioning: Partitioning, wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
+/// Returns whether the table can have daily partitions when the plan runs. Only an earlier release creates such a table.
+fn may_have_days(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
     match present.table {
-        Some(table) if table.is_ring => partitioning == Partitioning::Ring,
-        Some(table) => partitioning == Partitioning::Days && table.kind == RelationKind::Partitioned,
-        None => wanted.partitioning == Some(partitioning) || wanted.create_table.is_none(),
+        Some(table) => table.kind == RelationKind::Partitioned && !table.is_ring,
+        None => wanted.create_table.is_none(),
+    }
+}
+
+/// Returns whether the table can be a ring when the plan runs.
+fn may_be_ring(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
+    match present.table {
+        Some(table) => table.is_ring,
+        None => wanted.creates_ring || wanted.create_table.is_none(),
     }
 }

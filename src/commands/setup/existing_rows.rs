@@ -45,7 +45,7 @@ impl Setup<'_> {
         Ok(())
     }
 
-    pub(super) fn print_partitions(&mut self, created: &[String]) -> Fallible {
+    fn print_partitions(&mut self, created: &[String]) -> Fallible {
         if let Some(last) = created.last() {
             writeln!(self.out, "partitions: {} created, up to {last}", created.len())?;
         }

@@ -4,7 +4,7 @@ use super::gap::decision_required;
 use super::{Setup, following};
 use crate::catalog::history::RECOVER_ALL;
 use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::{CurrentState, Partitioning, SetupObjectKind, SetupStep};
+use crate::catalog::setup_plan::{CurrentState, SetupObjectKind, SetupStep};
 use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -17,7 +17,6 @@ use crate::store::steps::{self, FingerprintUpdate};
 use crate::store::table_list::{self, RowRange, Watches};
 use crate::store::{checkpoint, interval};
 use crate::table::added_entries::{self, Acceptor};
-use crate::table::days;
 use crate::table::joining::{self, OlderRows};
 use crate::units::counted;
 
@@ -29,17 +28,6 @@ pub(super) const AS_OWNER: &str = "run this command as the owner of the table, t
 pub enum PartitionBy {
     /// Eight partitions, which the relay empties in turn; recommended for a high volume
     Ring,
-    /// A partition for each day, which a relay must create in advance
-    Day,
-}
-
-impl PartitionBy {
-    pub(super) fn partitioning(self) -> Partitioning {
-        match self {
-            PartitionBy::Ring => Partitioning::Ring,
-            PartitionBy::Day => Partitioning::Days,
-        }
-    }
 }
 
 /// A table cannot be added while a relay streams, because that relay's settings do not include it.
@@ -66,9 +54,6 @@ impl Setup<'_> {
         {
             self.run_step(step, None).await?;
             database.lookup = catalog::table(self.client, &database.table_name).await?;
-            if !step.done && self.args.partition_by == Some(PartitionBy::Day) {
-                self.print_partitions(&days::partitions(self.client, database.usable_table()?).await?)?;
-            }
         }
         Ok(database.usable_table()?.clone())
     }

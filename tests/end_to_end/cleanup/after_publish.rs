@@ -134,7 +134,8 @@ fn daily_partitions_are_created_ahead_and_dropped_only_when_fully_published() {
     let name = format!("days{}", unique());
     let sql = postgres.create_database(&name);
     let walpost = |arguments: &str| walpost(arguments).postgres(&postgres, &name).kafka(kafka).slot(&name);
-    let made = walpost("setup --create-table --partition-by day").succeeds(seconds(30)).stdout;
+    sql.execute(DAILY_TABLE);
+    let made = walpost("setup").succeeds(seconds(30)).stdout;
     assert!(made.contains("partitions: 8 created"), "{made}");
     assert!(!walpost("setup").succeeds(seconds(30)).stdout.contains("partitions:"));
     let topic = format!("outbox.event.{name}");

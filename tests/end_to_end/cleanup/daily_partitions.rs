@@ -11,9 +11,11 @@ fn installed(postgres: &Postgres) -> ShortPayloadOutbox {
                  alter default privileges for role owner, postgres grant execute on functions to app";
     let mut outbox = ShortPayloadOutbox::with(postgres, roles);
     outbox.sql.execute(&format!("alter database {} owner to owner", outbox.name));
-    log_in(&mut outbox, postgres, "owner").refuses("setup --create-table --partition-by day --grants relay", 77);
-    assert_eq!(outbox.sql.number(PARTITIONS), 8);
+    let sequence = "grant usage on sequence outbox_messages_id_seq to public";
+    outbox.sql.execute(&format!("set role owner; {DAILY_TABLE} {sequence}; reset role"));
+    log_in(&mut outbox, postgres, "owner").refuses("setup --grants relay", 77);
     log_in(&mut outbox, postgres, "relay").run("setup");
+    assert_eq!(outbox.sql.number(PARTITIONS), 8);
     outbox
 }
 
@@ -107,8 +109,8 @@ fn a_shortage_is_announced_with_its_time_until_the_owner_grants_the_functions_sl
 #[test]
 fn a_drop_is_not_repeated_while_the_same_dump_runs_slow() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
-    outbox.set("PRUNE_OLDER_THAN", "1h").run("setup --create-table --partition-by day");
+    let mut outbox = ShortPayloadOutbox::with(&postgres, DAILY_TABLE);
+    outbox.set("PRUNE_OLDER_THAN", "1h").run("setup");
     let bounds = "format('(%L) to (%L)', now() - interval '26 h', now() - interval '24 h')";
     let bounds = outbox.sql.value(&format!("select {bounds}"));
     outbox.sql.execute(&format!("create table due partition of outbox_messages for values from {bounds}"));

@@ -180,7 +180,7 @@ fn no_relay_streams_logical_messages_while_any_role_can_write_one() {
 fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "");
-    let script = outbox.run("setup --print --create-table --partition-by day --install record").stdout;
+    let script = outbox.run("setup --print --create-table --partition-by ring --install record").stdout;
     assert!(script.contains("FUNCTION walpost.record("), "{script}");
     outbox.sql.execute(script.split("\n-- slot ").next().expect("the statements before the slot"));
     outbox.sql.execute(&script[script.find("\n-- function walpost.record").expect("the function")..]);

@@ -31,8 +31,7 @@ fn assert_reads_little(outbox: &ShortPayloadOutbox, commands: &[(&str, &str)]) {
 #[test]
 fn daily_partitions_are_not_read_whole_slow() {
     let postgres = Postgres::builder(17).conf("autovacuum = off").conf("timezone = 'UTC'").start();
-    let table = std::fs::read_to_string(repository().join("sql/001_outbox_table_by_day.sql")).unwrap();
-    let outbox = ShortPayloadOutbox::with(&postgres, &table);
+    let outbox = ShortPayloadOutbox::with(&postgres, DAILY_TABLE);
     outbox.sql.execute(&outbox.sql.value(
         "select string_agg(format('create table outbox_messages_p%s partition of outbox_messages \
          for values from (%L) to (%L)', to_char(current_date - n, 'YYYYMMDD'), current_date - n, current_date - n + 1), ';') \

@@ -235,8 +235,13 @@ fn a_new_daily_partition_causes_a_fallback_only_if_it_may_have_had_a_row() {
         (2999, &truncated, "0 1", 1),
         (2999, "begin; lock new_day", "1", 1),
     ] {
-        let outbox = ShortPayloadOutbox::with(&postgres, "create table bulk (n int)");
-        outbox.run("setup --create-table --partition-by day");
+        let outbox = ShortPayloadOutbox::with(&postgres, &format!("{DAILY_TABLE} create table bulk (n int)"));
+        // Today's partition must be older than the slot.
+        outbox.sql.execute(&outbox.sql.value(
+            "select format('create table today partition of outbox_messages for values from (%L) to (%L)', \
+             begins, begins + interval '24 h') from date_trunc('day', now(), 'UTC') begins",
+        ));
+        outbox.run("setup");
         let relay = start(outbox.walpost("run"));
         let [job, other] = [(); 2].map(|()| postgres.sql(&outbox.name));
         job.execute("begin; insert into bulk values (0)");

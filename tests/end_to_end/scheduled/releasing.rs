@@ -34,9 +34,11 @@ fn the_owners_migration_lets_a_relay_release_into_daily_partitions() {
     let postgres = Postgres::start_major(14);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "create role owner; create role app");
     let (relay, url) = outbox.role(&postgres);
-    let print = "setup --print --without-slot --create-table --partition-by day --install scheduled,payload-limit";
+    outbox.sql.execute(&format!("alter database {} owner to owner; set role owner; {DAILY_TABLE}", outbox.name));
+    outbox.sql.execute("grant usage on sequence outbox_messages_id_seq to app");
+    let print = "setup --print --without-slot --install scheduled,payload-limit";
     let script = outbox.set("DATABASE_URL", &url).run(&format!("{print} --grants {relay}")).stdout;
-    outbox.sql.execute(&format!("alter database {} owner to owner; set role owner; {script} {script}", outbox.name));
+    outbox.sql.execute(&format!("{script} {script}"));
     outbox.sql.execute(&format!("grant insert on {TABLE} to app; set role app"));
     let insert = |payload: &str| {
         outbox.sql.try_execute(&format!(

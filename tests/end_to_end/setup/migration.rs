@@ -13,7 +13,7 @@ fn add(outbox: &ShortPayloadOutbox, payload: u32) {
 #[test]
 fn the_rows_between_a_repeated_migration_and_the_first_start_are_published_once_slow() {
     let postgres = Postgres::start_major(MAJOR);
-    for table in ["", "--partition-by day"] {
+    for table in ["", "--partition-by ring"] {
         let mut outbox = ShortPayloadOutbox::with(&postgres, "");
         let (role, url) = outbox.role(&postgres);
         let migration =

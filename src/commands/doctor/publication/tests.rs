@@ -53,7 +53,7 @@ fn odd(
         grant_update: None,
         grant_delete: false,
         grant_drop: false,
-        partitioning: None,
+        creates_ring: false,
         key: Vec::new(),
         all_columns: false,
         removes_list: false,

@@ -25,9 +25,9 @@ fn a_row_from_before_xid_wraparound_counts_as_old() {
     let (kafka, mut postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
     let plain = OutboxFixture::new(&postgres, kafka, TablePreset::Walpost);
     let name = format!("days{}", unique());
-    postgres.create_database(&name);
+    postgres.create_database(&name).execute(DAILY_TABLE);
     let by_day = OutboxFixture { url: postgres.url(&name), name, ..plain.clone() };
-    by_day.walpost("setup --create-table --partition-by day").succeeds(seconds(30));
+    by_day.walpost("setup").succeeds(seconds(30));
     by_day.sql().execute(
         "create table outbox_messages_p20260101 partition of outbox_messages for values from ('2026-01-01 00:00+00') to ('2026-01-02 00:00+00')",
     );
