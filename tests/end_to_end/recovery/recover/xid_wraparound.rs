@@ -60,6 +60,8 @@ fn a_row_from_before_xid_wraparound_counts_as_old() {
         sql.value("select string_agg(payload::text, ' ' order by id) from outbox_messages where age(xmin) < 0"),
         "1"
     );
+    // The trigger does not take the row for a new one.
+    sql.execute("begin; update outbox_messages set event_type = 'corrected'; rollback");
 
     let would = |command: &str, what: &str| plain.walpost(command).succeeds(seconds(30)).json()[what].as_u64();
     assert_eq!(would("prune --older-than 1d --dry-run --json", "would_delete"), Some(3));
