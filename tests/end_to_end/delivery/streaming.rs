@@ -236,12 +236,10 @@ fn a_new_daily_partition_causes_a_fallback_only_if_it_may_have_had_a_row() {
         (2999, "begin; lock new_day", "1", 1),
     ] {
         let outbox = ShortPayloadOutbox::with(&postgres, &format!("{DAILY_TABLE} create table bulk (n int)"));
-        // Today's partition must be older than the slot.
-        outbox.sql.execute(&outbox.sql.value(
-            "select format('create table today partition of outbox_messages for values from (%L) to (%L)', \
-             begins, begins + interval '24 h') from date_trunc('day', now(), 'UTC') begins",
-        ));
-        outbox.run("setup");
+        // The first partitions must be older than the slot.
+        for command in ["setup", "teardown --yes", "setup"] {
+            outbox.run(command);
+        }
         let relay = start(outbox.walpost("run"));
         let [job, other] = [(); 2].map(|()| postgres.sql(&outbox.name));
         job.execute("begin; insert into bulk values (0)");
