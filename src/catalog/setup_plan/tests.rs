@@ -342,7 +342,7 @@ fn a_missing_table_is_searched_for_in_other_schemas() {
 #[test]
 fn a_preset_table_has_the_columns_of_its_file() {
     let names = |preset| preset_table(preset).columns.into_iter().map(|column| column.name).collect::<Vec<_>>();
-    assert_eq!(names(Preset::Debezium), ["id", "aggregatetype", "aggregateid", "type", "payload"]);
+    assert_eq!(names(Preset::Debezium), ["id", "aggregatetype", "aggregateid", "type", "payload", "walpost_order"]);
     assert_eq!(names(Preset::Walpost).len(), 10);
     assert_eq!(names(Preset::Laravel).len(), 10);
     assert_eq!(names(Preset::LaravelTopic).len(), 10);
