@@ -97,16 +97,17 @@ impl CleanupScheduler {
         let began = Instant::now();
         while !tables.are_done() {
             let is_last_pass = self.last_pass.is_asked();
+            if self.is_standby() {
+                tables.on_replaced();
+            }
             let is_starting = began.elapsed() < start_within && self.status.now().state == State::Starting;
             if !is_last_pass && (is_starting || !tables.are_due() || self.is_standby()) {
                 let pause = if is_starting { STATE_CHECK_EVERY } else { PASS_EVERY };
                 let _ = timeout(pause, self.last_pass.clone().asked()).await;
                 continue;
             }
-            match self.serve(&mut tables).await {
-                Err(error) => tables.on_failure(&error, is_last_pass),
-                Ok(()) if self.is_standby() => tables.workers().for_each(|worker| worker.on_replaced()),
-                Ok(()) => {}
+            if let Err(error) = self.serve(&mut tables).await {
+                tables.on_failure(&error, is_last_pass);
             }
         }
     }

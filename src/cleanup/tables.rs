@@ -115,6 +115,12 @@ impl ScheduledTables {
         self.schedule_survey(RETRY_EVERY, is_last_pass);
     }
 
+    /// Withdraws the reports of a standby, which cleans nothing up and so could never correct them.
+    pub(super) fn on_replaced(&self) {
+        self.status.cleanup.forget_failure(&self.outbox.main.name);
+        self.workers().for_each(|worker| worker.on_replaced());
+    }
+
     fn schedule_survey(&mut self, after: Duration, is_last_pass: bool) {
         self.survey_at = self.survey_at.filter(|_| !is_last_pass).map(|_| Instant::now() + after);
         self.running.take_if(|_| is_last_pass);
