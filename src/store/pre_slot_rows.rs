@@ -44,7 +44,7 @@ pub(crate) fn is_queue(table: &Table, facts: &TableFacts) -> bool {
 pub(crate) fn left_in_queue(facts: &TableFacts, rows: i64) -> Diagnosis {
     Diagnosis::new(
         format!("rows of {} that are older than the slot: {rows}. `walpost run` does not publish them", facts.sql()),
-        "if no other relay has sent them, publish them with `walpost replay --all`",
+        "if no other relay has sent them, publish them with `walpost replay --all --allow-stale-keys`",
     )
 }
 
