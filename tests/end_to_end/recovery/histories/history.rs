@@ -69,7 +69,7 @@ pub enum Step {
     /// Replays rows of a key. If a relay is running, the transaction writes to that key meanwhile.
     Replay(Transaction, u64, u64),
     /// Prunes only the newest row of a key, and replays that key.
-    PruneNewest(u64, u64),
+    PruneNewest(u64),
     /// Begins a transaction that writes events, and stays open while later ones are published.
     BeginJob {
         in_savepoint: bool,
@@ -234,8 +234,8 @@ impl History {
         self.steps = self.steps.chunks(3).flat_map(|steps| [steps, &[Step::TurnRings]].concat()).collect();
     }
 
-    /// Replays the key of about every second write, and a key after each outage. Half of the histories end with
-    /// a key that loses its newest row.
+    /// Replays the key of about every second write, and a key after each outage. The history ends with a key that
+    /// loses its newest row.
     fn add_replays(&mut self, random: &mut Random) {
         for step in std::mem::take(&mut self.steps) {
             self.steps.push(step);
@@ -248,9 +248,7 @@ impl History {
                 _ => {}
             }
         }
-        if random.below(2) == 0 {
-            self.steps.push(Step::PruneNewest(random.below(3), random.below(2)));
-        }
+        self.steps.push(Step::PruneNewest(random.below(2)));
     }
 
     /// Schedules an event before each step, and changes one of the recent events after about every second step.

@@ -3,7 +3,7 @@
 
 use kit::*;
 
-use super::history::{OrderFact, Step, Transaction};
+use super::history::{OrderFact, Transaction};
 use super::run::Run;
 
 impl Run<'_> {
@@ -12,29 +12,31 @@ impl Run<'_> {
         if self.relay.is_none() {
             // Without a relay, a replay would skip an unsendable row that is not parked yet, and publish its successors.
             if self.too_large.is_none() {
-                let prunes_newest = self.history.steps.iter().any(|step| matches!(step, Step::PruneNewest(..)));
-                let prunes = prunes_newest || self.history.cleanup.0 == "PRUNE_OLDER_THAN";
+                let prunes = self.history.cleanup.0 == "PRUNE_OLDER_THAN";
                 let code = self.replay_key(table, key);
                 assert!(code != 100 || prunes || !self.can_vouch(), "the replay of a complete key was refused");
             }
         } else if self.can_vouch() {
             self.replay_beside_relay(meanwhile, table, key);
         } else {
+            self.settle();
             self.write(meanwhile, table, key);
             assert_ne!(self.replay_key(table, key), 0, "the table cannot vouch for the key");
         }
     }
 
     /// Prunes the newest row of a key while its older rows stay, and replays the key before and after its next event.
-    pub fn prune_newest(&mut self, table: usize, key: u64) {
+    pub fn prune_newest(&mut self, key: u64) {
+        // No history suspends the first table.
+        let table = 0;
         self.replayed_keys.insert(format!("{table}.{key}"));
         self.write(Transaction::Plain, table, key);
         self.settle();
         let name = format!("{}.outbox", self.schemas[table]);
         if let Some(id) = self.message_id(table, self.events) {
-            // The command keeps a row without evidence, and does not know a suspended tenant.
+            // The command keeps a row without evidence, such as a parked one.
             let prune = format!("prune --message-id {id} --in-table {name} --older-than 0s --yes");
-            self.outbox.walpost(&prune).output(seconds(60));
+            println!("{:?}", self.outbox.walpost(&prune).output(seconds(60)));
         }
         let is_pruned = self.message_id(table, self.events).is_none();
         let code = self.replay_key(table, key);

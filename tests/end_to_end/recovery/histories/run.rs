@@ -183,7 +183,7 @@ impl Run<'_> {
             Step::DiscardParked => self.discard(),
             Step::TurnRings => self.turn_rings(),
             Step::Replay(meanwhile, table, key) => self.replay(meanwhile, index(table), key),
-            Step::PruneNewest(table, key) => self.prune_newest(index(table), key),
+            Step::PruneNewest(key) => self.prune_newest(key),
             Step::BeginJob { in_savepoint } => self.begin_job(in_savepoint),
             Step::CommitJob => self.commit_job(),
             Step::Schedule(step) => self.apply_to_schedule(step),
