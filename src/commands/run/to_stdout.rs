@@ -31,6 +31,8 @@ pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn W
     let broker = MockBroker::start().map_err(|error| Failure::caused_by(FailureKind::Bug, error))?;
     settings.kafka = crate::config::Kafka { brokers: Some(broker.brokers()), ..Default::default() };
     settings.topics.create = TopicsCreate::Broker;
+    // The mock broker does not answer the request that looks for further brokers.
+    settings.topics.allow_single_replica = true;
     settings.http.listen = None;
     let token = settings.headers.token.clone();
     let brokers = broker.brokers();
