@@ -81,6 +81,8 @@ const ACQUISITION_PER_TABLE: Duration = Duration::from_millis(20);
 pub trait SetupHook: Send {
     /// Notes whether the outbox exists yet, while the relay cannot start. `None` means that its database does not.
     fn look<'a>(&'a mut self, session: Option<&'a SqlSession>) -> LocalBoxFuture<'a, ()>;
+    /// Fails if an existing schema `walpost` cannot be used, after `--setup` has upgraded it.
+    fn check_schema<'a>(&'a mut self, session: &'a SqlSession) -> LocalBoxFuture<'a, Result<(), StartBlocked>>;
     fn prepare<'a>(
         &'a mut self,
         session: &'a SqlSession,
@@ -330,6 +332,9 @@ impl SessionStarter {
             let remedy = "connect to the primary: list all hosts with target_session_attrs=read-write; after a \
                           failover walpost retries automatically";
             return Err(transient(ErrorKind::ReadOnly, reason, remedy));
+        }
+        if let Some(prepare) = &mut self.prepare {
+            prepare.check_schema(client).await?;
         }
         self.check_destination(client).await?;
         if let Some(prepare) = &mut self.prepare {

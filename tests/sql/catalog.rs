@@ -6,6 +6,7 @@ use walpost::catalog::{server, slot};
 use walpost::config::Preset;
 use walpost::names::TableName;
 use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
+use walpost::stored_state::Schema;
 use walpost::units::Lsn;
 
 use super::database::*;
@@ -74,7 +75,7 @@ async fn the_setup_plan_is_complete_after_one_run_with_names_that_need_quoting()
     let role = server::role(&relay, Some(&table)).await.unwrap();
     assert!(role.replication && !role.superuser);
     assert_eq!((role.table_select, role.table_schema_usage), (Some(true), Some(true)));
-    assert_eq!(role.checkpoint_missing, Some(vec![]));
+    assert_eq!(Schema::read(&relay).await.unwrap(), Schema::Usable);
     // These privileges allow the relay's role to create and update its checkpoint.
     let identity = catalog::identity(&relay).await.unwrap();
     let fingerprint =
@@ -243,7 +244,7 @@ async fn an_unprivileged_role_can_read_the_server_settings_and_limits() {
     let role = server::role(&plain, Some(&database.table().await)).await.unwrap();
     assert!(!role.replication && !role.superuser && !role.replication_member);
     assert_eq!(role.table_select, Some(false));
-    assert_eq!(role.checkpoint_missing.unwrap().len(), 4);
+    assert_eq!(Schema::read(&plain).await.unwrap(), Schema::Hidden);
     assert_eq!(server::pending_setting(&plain, "wal_level").await, None);
     let configured = if database.version >= 190_000 { "replica" } else { "logical" };
     assert_eq!(server::pending_setting(&database.client, "wal_level").await.as_deref(), Some(configured));

@@ -52,6 +52,14 @@ impl SetupHook for Preparation {
         })
     }
 
+    fn check_schema<'a>(&'a mut self, session: &'a SqlSession) -> LocalBoxFuture<'a, Result<(), StartBlocked>> {
+        Box::pin(async move {
+            let Err(error) = self.upgrade_or_check_schema(session).await else { return Ok(()) };
+            self.look(Some(session)).await;
+            Err(blocked(error, &self.settings.postgres.slot))
+        })
+    }
+
     fn prepare<'a>(
         &'a mut self,
         session: &'a SqlSession,
@@ -59,10 +67,6 @@ impl SetupHook for Preparation {
         telemetry: &'a Telemetry,
     ) -> LocalBoxFuture<'a, Result<(), StartBlocked>> {
         Box::pin(async move {
-            if let Err(error) = self.check_schema(session).await {
-                self.look(Some(session)).await;
-                return Err(blocked(error, &self.settings.postgres.slot));
-            }
             let result = if self.settings.is_development {
                 require_development_database(session, &self.settings).await?;
                 self.follow_reset(session, kafka_cluster, telemetry).await
@@ -92,8 +96,7 @@ impl Preparation {
         }
     }
 
-    /// Fails if an existing schema cannot be used, after `--setup` has upgraded it.
-    async fn check_schema(&self, client: &SqlSession) -> Fallible {
+    async fn upgrade_or_check_schema(&self, client: &SqlSession) -> Fallible {
         if !self.sets_up && !self.settings.is_development {
             return Ok(Schema::read(client).await?.require_usable_or_missing()?);
         }

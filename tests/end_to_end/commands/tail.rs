@@ -147,7 +147,8 @@ fn control_characters_of_a_row_reach_no_terminal() {
     printed.push(("status", status.output(seconds(30)).stdout));
     relay.stop();
 
-    printed.push(("the log", fixture.walpost("run --until-caught-up").succeeds(seconds(60)).stderr));
+    let parking = fixture.walpost("run --until-caught-up").env("WALPOST_HEADERS_EVENT_TYPE", "eventType");
+    printed.push(("the log", parking.succeeds(seconds(60)).stderr));
     let id = fixture.sql().value("select min(id) from walpost.parked_messages where reason = 'too_large'");
     printed.push(("parked list", fixture.walpost("parked list").succeeds(seconds(30)).stdout));
     printed.push(("parked show", fixture.walpost("parked show").arg(id).succeeds(seconds(30)).stdout));

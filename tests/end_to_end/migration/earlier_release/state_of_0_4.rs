@@ -44,12 +44,16 @@ fn with_held_table(postgres: &Postgres) -> ShortPayloadOutbox {
 
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
-fn the_rows_of_a_held_table_arrive_once_the_settings_name_it() {
+fn the_rows_of_a_held_table_arrive_after_the_settings_name_it_and_an_operator_decides() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = with_held_table(&postgres);
     outbox.sql.execute(&format!("create table other (id bigserial primary key, {UUID}, {EVENT_COLUMNS})"));
     outbox.configure("[tables.\"public.other\"]\n").catch_up();
-    let _relay = outbox.configure("[tables.\"public.other\"]\n[tables.\"public.billing\"]\n").walpost("run").spawn();
+    let relay = outbox.configure("[tables.\"public.other\"]\n[tables.\"public.billing\"]\n").walpost("run").spawn();
+    // The table has no creation time, so only the operator knows that the parked rows are all of its rows.
+    let decision = "recover --skip-earlier";
+    relay.wait_log(decision, seconds(60));
+    outbox.run(&format!("{decision} --yes"));
     wait_for(seconds(60), "the parked rows", || outbox.published().ends_with("deleted later"));
     outbox.sql.execute("insert into billing (payload) values ('streamed')");
     outbox.wait_published("1 2 held deleted later streamed");
