@@ -225,7 +225,7 @@ async fn an_unprivileged_role_can_read_the_server_settings_and_limits() {
     let database = TestDatabase::new("server").await;
     database.sql("DROP ROLE IF EXISTS walpost_sql_plain; CREATE ROLE walpost_sql_plain LOGIN PASSWORD 'x'").await;
     database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-    database.sql(include_str!("../../sql/002_schema.sql")).await;
+    database.sql(&setup_plan::schema_upgrade().sql).await;
     slot::create(&database.client, database.version, &database.slot, WITHIN).await.unwrap();
     for client in [&database.client, &database.as_role("walpost_sql_plain").await] {
         let facts = server::server(client).await.unwrap();

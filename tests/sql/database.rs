@@ -110,7 +110,7 @@ impl TestDatabase {
     /// Creates the outbox table, the `walpost` schema, the publication and the slot.
     pub async fn set_up(&self) {
         self.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-        self.sql(include_str!("../../sql/002_schema.sql")).await;
+        self.sql(&walpost::catalog::setup_plan::schema_upgrade().sql).await;
         self.sql(include_str!("../../sql/010_publication.sql")).await;
         slot::create(&self.client, self.version, &self.slot, WITHIN).await.unwrap();
     }

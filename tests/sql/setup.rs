@@ -253,7 +253,6 @@ async fn a_role_that_cannot_create_the_publication_gets_a_remedy() {
         .unwrap_err();
     assert!(error.to_string().contains("--grants"), "{error}");
     assert_eq!(database.slot_at().await, None);
-    database.clean_up().await;
 }
 
 #[tokio::test]
