@@ -89,7 +89,7 @@ substr(sha256(convert_to(concat_ws(chr(31), column_list), stream_encoding)), 1, 
 -- that they hide no column of the outbox.
 NOT EXISTS (
     SELECT FROM (SELECT unnest(witnesses) FROM walpost.receipts
-                 WHERE outbox = outbox_name AND table_oid = outbox_oid AND (stage <> 'parked' OR counts_parked)
+                 WHERE outbox = outbox_name AND table_oid = outbox_oid AND stage <> 'parked'
                      AND witness_columns = column_array
                 ) walpost_receipt (walpost_witness)
     WHERE walpost_witness = row_witness)

@@ -145,6 +145,11 @@ SELECT count(*) > 0 FROM (
     SELECT FROM outbox_messages WHERE conditions GROUP BY row_groups HAVING min(xmin::text) <> max(xmin::text)
 ) walpost_keys
 
+-- name: is_not_parked
+-- A condition on a row of the outbox. The aliases are unusual, so that they hide none of its columns.
+NOT EXISTS (SELECT FROM (SELECT message_id FROM walpost.parked_messages WHERE slot_name = own_slot) walpost_parked (walpost_id)
+            WHERE walpost_id = row_message_id)
+
 -- name: next_transaction
 -- The id that the next transaction gets, or a later one.
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text

@@ -8,11 +8,11 @@ use crate::config::{AfterPublish, AutoRecover, Table};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::{Field, Mapping};
 use crate::message::router::Router;
-use crate::names::quote_ident;
+use crate::names::{quote_ident, quote_literal};
 use crate::postgres::Client;
 use crate::sql::fill;
 use crate::table::evidence::InspectedOutbox;
-use crate::table::recovery::written_since;
+use crate::table::recovery::{next_transaction, written_since};
 
 /// Returns whether a relay waits for an operator if it cannot order the rows of a key. Rows without a key have no order.
 pub(super) fn needs_order(table: &Table, mapping: &Mapping) -> bool {
@@ -20,7 +20,7 @@ pub(super) fn needs_order(table: &Table, mapping: &Mapping) -> bool {
 }
 
 /// Returns a query for whether two transactions have written rows of one key that meet `conditions` and may be missing.
-/// `checkpoint` is the one whose horizon has selected them.
+/// `checkpoint` is the one whose horizon has selected them, or `None` for the gap of a table.
 pub(super) async fn query(
     client: &Client,
     table: &Table,
@@ -29,8 +29,16 @@ pub(super) async fn query(
     checkpoint: Option<&Checkpoint>,
 ) -> Fallible<String> {
     let (facts, mapping) = (&outbox.table, &outbox.mapping);
-    // A row with a receipt or with walpost's own mark has been streamed in its place.
-    let mut conditions = vec![conditions.to_owned(), outbox.has_no_receipt_at_any_stage(client).await?];
+    // A row with a receipt, a parked message or walpost's own mark has been streamed in its place.
+    let mut conditions = vec![conditions.to_owned(), outbox.has_no_receipt(client).await?];
+    if let Some(id) = mapping.message_id_sql() {
+        let words = [("row_message_id", &*id), ("own_slot", &quote_literal(&table.postgres.slot))];
+        conditions.push(fill(statement!(recovery, is_not_parked), &words));
+    }
+    // The stream continues behind a gap, and has yet to park the newest rows.
+    if checkpoint.is_none() {
+        conditions.push(format!("({}) IS NOT TRUE", written_since(next_transaction(client).await?)));
+    }
     if let (AfterPublish::Mark, Some(mark)) = (table.own.after_publish, mapping.mark()) {
         conditions.push(format!("{} IS NULL", mark.value));
     }

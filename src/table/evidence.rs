@@ -199,25 +199,11 @@ impl InspectedOutbox {
         self.has_no_receipt_that_applies(client, None).await
     }
 
-    /// Does the same, but also counts the receipts of parked messages.
-    pub(crate) async fn has_no_receipt_at_any_stage(&self, client: &Client) -> Result<String, QueryError> {
-        self.lacks_receipt(client, None, true).await
-    }
-
     /// Does the same, but with a `condition`, a receipt applies only to a row that meets it.
     pub(super) async fn has_no_receipt_that_applies(
         &self,
         client: &Client,
         condition: Option<&str>,
-    ) -> Result<String, QueryError> {
-        self.lacks_receipt(client, condition, false).await
-    }
-
-    async fn lacks_receipt(
-        &self,
-        client: &Client,
-        condition: Option<&str>,
-        counts_parked: bool,
     ) -> Result<String, QueryError> {
         let mut conditions = vec!["true".to_owned()];
         let receipts = query::read(client, "walpost.receipts");
@@ -234,7 +220,6 @@ impl InspectedOutbox {
                 ("outbox_oid", &format!("{}::oid", self.table.oid)),
                 ("column_array", &format!("ARRAY[{}]::text[]", names.join(", "))),
                 ("row_witness", &witness),
-                ("counts_parked", &counts_parked.to_string()),
             ];
             conditions.push(fill(statement!(receipts, has_none), &words));
         }

@@ -177,8 +177,12 @@ fn invalidate_slots(outbox: &ShortPayloadOutbox) {
 #[test]
 fn a_relay_recovers_by_itself_only_if_the_order_of_each_key_is_known_slow() {
     let postgres = Postgres::builder(MAJOR).conf("max_slot_wal_keep_size = 32MB").start();
-    let [known, mut unknown, late, shared] =
-        ["", "", "", "[tables.public.ordered]"].map(|settings| without_order(&postgres, settings));
+    let [known, mut unknown, late] = [""; 3].map(|settings| without_order(&postgres, settings));
+    let [shared, delayed] = ["[tables.public.ordered]"; 2].map(|settings| without_order(&postgres, settings));
+    let (role, url) = delayed.role(&postgres);
+    delayed.run(&format!("setup --grants {role}"));
+    delayed.sql.execute(&format!("revoke select on outbox_messages from {role}"));
+    delayed.add("2");
     let insert = "insert into outbox_messages (aggregate_id, payload) values";
     known.sql.execute(&format!("begin; {insert} ('k', 2); {insert} ('k', 3); commit"));
     known.sql.execute(&format!("{insert} ('other', 4)"));
@@ -204,4 +208,13 @@ fn a_relay_recovers_by_itself_only_if_the_order_of_each_key_is_known_slow() {
     shared.run("recover --yes");
     shared.catch_up();
     shared.wait_first_arrivals("1 a 2 3");
+
+    // The rows that are streamed behind a gap have a known order.
+    let _relay = delayed.walpost("run").env("WALPOST_DATABASE_URL", url).spawn();
+    let parked = || delayed.sql.number("select count(*) from walpost.parked_messages");
+    wait_for(seconds(60), "the gap", || parked() == 1);
+    delayed.add("3 4");
+    wait_for(seconds(60), "the rows behind the gap", || parked() == 3);
+    delayed.sql.execute(&format!("grant select on outbox_messages to {role}"));
+    delayed.wait_first_arrivals("1 2 3 4");
 }
