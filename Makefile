@@ -71,7 +71,7 @@ deny: ## licences and origin of every dependency, by cargo-deny
 
 # The property tests try the same cases in every run. `make fuzz` tries others.
 unit: export PROPTEST_RNG_SEED ?= 1
-unit: ## the unit tests, or those whose name contains a string (only=relay::ack)
+unit: ## the unit tests, or those whose name contains a string (only=stream::ack)
 	$(cargo_test) --profile dev --lib -- $(only)
 
 tidy: ## the conventions of the source, the manual and the deployment files

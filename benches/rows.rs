@@ -14,7 +14,7 @@ use walpost::pgoutput::decoder::Decoder;
 use walpost::pgoutput::parser::encode::{self, Cell};
 use walpost::pgoutput::{Column, Relation, Row, SourceEvent};
 use walpost::postgres::replication::protocol::{Frame, MESSAGE_BYTES_MAX, take_message};
-use walpost::relay::ack::AckTracker;
+use walpost::stream::ack::AckTracker;
 use walpost::units::Lsn;
 
 /// The benchmark uses the same allocator as the binary.

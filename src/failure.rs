@@ -3,8 +3,6 @@
 use std::error::Error;
 use std::{fmt, io};
 
-use crate::catalog::TableProblem;
-use crate::catalog::columns::ColumnsError;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::kafka::InvalidKafkaSettings;
 use crate::message::outbox::MappingError;
@@ -12,7 +10,6 @@ use crate::message::router::TemplateError;
 use crate::names::TableNameError;
 use crate::postgres::error::{StreamError, may_pass};
 use crate::postgres::{ConnectError, ConnectionStringError, ErrorKind, QueryError, SqlError};
-use crate::table::joining::JoinError;
 
 /// What a failure means for its caller. A command derives its kind from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,20 +193,9 @@ conversions! { error:
         QueryError::TooManyTables | QueryError::UnusableSchema { .. } => FailureKind::Configuration,
         _ => FailureKind::of_sqlstate(error.sqlstate()),
     };
-    JoinError => match error {
-        JoinError::NotPermitted(_) => FailureKind::NotPermitted,
-        JoinError::Unsuitable(_) => FailureKind::Configuration,
-        JoinError::Temporary(_) => FailureKind::Temporary,
-        JoinError::Undecided(_) => FailureKind::Decision,
-    };
-    crate::catalog::slot::SlotError => FailureKind::of_sqlstate(error.sqlstate());
-    crate::store::steps::StepError => FailureKind::of_sqlstate(error.sqlstate());
     TableNameError => FailureKind::Configuration, context("postgres.table is invalid");
-    TableProblem => FailureKind::Configuration;
-    ColumnsError => FailureKind::Configuration, context("the settings do not match the table");
     MappingError => FailureKind::Configuration, context("the table's columns cannot be mapped to messages");
     TemplateError => FailureKind::Configuration, context("route.topic is invalid");
-    crate::store::shards::ShardingRequestError => FailureKind::Configuration;
     InvalidKafkaSettings => FailureKind::Configuration;
 }
 

@@ -3,11 +3,8 @@
 //! This library exists only for the `walpost` binary and its tests and benchmarks. It is not a public API, and any item
 //! can change in any release. The stable interface is the command line, which the manual describes.
 //!
-//! ```text
-//!  postgres::replication → pgoutput → message → kafka        `relay` joins them and owns the loop
-//!          ▲                                      │
-//!          └───────── checkpoint (store) ◀────────┘ delivery reports
-//! ```
+//! The core is the loop in [`stream`], whose comment lists its ten files in reading order. The [`features`] build on
+//! it, and [`relay`] starts its sessions and connects the features to them.
 //!
 //! A module imports only the modules that are declared before it. `docs/architecture.md` describes each of them.
 //! A module is private unless another folder needs it, and public only if a test or a benchmark does.
@@ -43,17 +40,17 @@ mod token;
 pub mod pgoutput;
 pub mod message;
 pub mod postgres;
-pub mod stored_state;
-pub mod catalog;
-pub mod store;
-pub mod table;
 pub mod kafka;
 pub mod status;
 pub mod failure;
+mod background;
+pub mod shutdown;
+mod connect;
+pub mod database;
+pub mod parking;
+pub mod stream;
+pub mod features;
 pub mod relay;
-pub mod operations;
-mod recovery;
-mod cleanup;
 pub mod commands;
 
 /// Unit tests end with C's `exit` while Kafka clients are still closing in the background. OpenSSL would then free what

@@ -2,7 +2,7 @@
 
 use walpost::commands::cli::ParsedArguments;
 use walpost::commands::{self, exit};
-use walpost::relay::shutdown::leave;
+use walpost::shutdown::leave;
 
 use walpost::failure::FailureKind;
 

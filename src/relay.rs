@@ -16,57 +16,32 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::catalog::scheduled::ScheduledTable;
 use crate::config::Outbox;
+use crate::database::catalog::scheduled::ScheduledTable;
+use crate::database::state::shard_layout::ShardLayout;
 use crate::diagnosis::{Diagnosis, ErrorChainText};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::recovery::automatic::AutomaticRecovery;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;
 use crate::postgres::error::{ErrorKind, StreamError};
-use crate::relay::recovery::RecoveryHook;
 use crate::relay::repeated_failure::RepeatedFailure;
-use crate::relay::session::{DrainResult, Session, SessionContext, SessionEnd, SessionError};
-use crate::relay::shutdown::Shutdown;
 use crate::relay::start::{SessionStarter, SetupHook, StartBlocked};
+use crate::shutdown::Shutdown;
 use crate::status::{ConnectionStatus, LeaderStatus, State, Target, Telemetry, TopicMetrics};
-use crate::store::shard_layout::ShardLayout;
+use crate::stream::session::finishing::PATIENCE;
+use crate::stream::session::{self, DrainResult, Session, SessionContext, SessionEnd, SessionError};
 use crate::units::{Lsn, counted};
 
-pub mod ack;
 pub mod resume_state;
-pub(crate) mod continuity;
-pub mod control;
-pub(crate) mod copied_slot;
-mod condition;
-mod dead_letter;
-mod ending;
+mod control;
 mod repeated_failure;
-mod checkpoint_tracker;
-pub(crate) mod joiner;
-mod parking;
-pub(crate) mod phantoms;
 pub(crate) mod first_start;
-pub(crate) mod polled_rows;
-pub mod protocol;
-mod publisher;
-pub mod read_coalescer;
-mod read_state;
-pub(crate) mod receipts;
-#[cfg(feature = "simulation")]
-pub use receipts::ReceiptIssuer;
 pub(crate) mod recovery;
-mod retries;
-mod server_watch;
 mod slot_watch;
-pub(crate) mod table_publisher;
-pub mod session;
-pub mod shutdown;
 pub(crate) mod start;
-mod unread_events;
-mod vanished_row;
-pub mod visibility;
-mod window;
+pub(crate) mod development;
 
 /// How often a standby checks whether the slot is free, and a blocked relay whether the problem is fixed.
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
@@ -83,15 +58,14 @@ const UNREADABLE_EVERY: Duration = Duration::from_secs(60);
 /// In development mode, this delay leaves time to drop the database after ending the relay's connections.
 const DEVELOPMENT_RETRY: Duration = Duration::from_secs(2);
 const KAFKA_RETRY: Duration = Duration::from_secs(1);
-/// With `--until-caught-up`, the relay waits this long for Kafka or for a slot that is in use.
-const PATIENCE: Duration = Duration::from_secs(30);
 
 /// The options of one run that are not part of the configuration.
 #[derive(Default)]
 pub struct RunOptions {
     /// Creates missing objects in Postgres before the first session.
     pub prepare: Option<Box<dyn SetupHook>>,
-    pub recovery: Option<Box<dyn RecoveryHook>>,
+    /// Whether the relay may recover from the table by itself.
+    pub recovers: bool,
     /// The run ends when everything that was committed before its start is confirmed.
     pub until_caught_up: bool,
     /// The slot in the settings, if the relay reads the slot of one of its shards.
@@ -121,7 +95,7 @@ pub struct Relay {
     sink: KafkaSink,
     router: Router,
     starter: SessionStarter,
-    recovery: Option<Box<dyn RecoveryHook>>,
+    recovery: Option<AutomaticRecovery>,
     topics: Vec<TopicMetrics>,
     shutdown: Shutdown,
     backoff: ExponentialBackoff,
@@ -143,7 +117,7 @@ fn backoff() -> ExponentialBackoff {
 impl Relay {
     pub fn new(
         outbox: Arc<Outbox>,
-        mut options: RunOptions,
+        options: RunOptions,
         connector: Connector,
         sink: KafkaSink,
         router: Router,
@@ -151,7 +125,7 @@ impl Relay {
         shutdown: Shutdown,
     ) -> Relay {
         let until_caught_up = options.until_caught_up;
-        let recovery = options.recovery.take();
+        let recovery = options.recovers.then(AutomaticRecovery::default);
         let starter = SessionStarter::new(outbox.clone(), connector, options, telemetry.clone());
         Relay {
             outbox,
@@ -228,11 +202,10 @@ impl Relay {
             shutdown: &mut self.shutdown,
             unreadable: self.unreadable.as_ref(),
         };
-        let closes_gaps = self.starter.has_gaps && !self.until_caught_up;
-        let hook = if closes_gaps { self.recovery.as_deref() } else { None };
+        let closes_gaps = self.recovery.is_some() && self.starter.has_gaps && !self.until_caught_up;
         let (end, result) = tokio::select! {
             ended = Session::new(context, start).run() => ended,
-            never = recovery::close_gaps(hook, &outbox, &self.telemetry) => match never {},
+            never = recovery::close_gaps(&outbox, &self.telemetry), if closes_gaps => match never {},
         };
         self.telemetry.metrics.leader.set(matches!(end, SessionEnd::SwitchesProtocol(_)).into());
         if result.progressed {

@@ -14,7 +14,7 @@ use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
 use walpost::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use walpost::postgres::replication::stream::Listening;
-use walpost::relay::read_coalescer::{LastFrame, ReadCoalescer};
+use walpost::stream::session::read_coalescer::{LastFrame, ReadCoalescer};
 use walpost::units::Lsn;
 
 use super::meter::now_s;

@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 use clap::value_parser;
 use tokio::sync::{oneshot, watch};
 
+use crate::background::{self, SIGINT, SIGTERM};
 use crate::commands::Console;
 use crate::commands::progress::bar;
 use crate::commands::run::new_relay;
 use crate::config::kafka::direct;
 use crate::config::{Outbox, ProducerKind, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::background::{self, SIGINT, SIGTERM};
 use crate::postgres::Connector;
-use crate::relay::shutdown::Shutdown;
 use crate::relay::{RunOptions, RunOutcome};
+use crate::shutdown::Shutdown;
 use crate::status::{State, Telemetry};
 
 mod comparison;

@@ -6,10 +6,10 @@ use tokio::time::timeout;
 
 use super::cli::Command;
 use crate::config::Settings;
+use crate::connect;
+use crate::database::state::other_outboxes::{Intent, OtherOutboxes};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::connect;
-use crate::store::other_outboxes::{Intent, OtherOutboxes};
 
 const LOOKUP_WITHIN: Duration = Duration::from_secs(10);
 

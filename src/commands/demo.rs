@@ -14,10 +14,10 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
+use crate::background::{self, SIGHUP, SIGINT, SIGTERM};
 use crate::config::{self, SecretSource};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::reading::consumer::{ConsumedRecord, ReadError, TopicReader};
-use crate::operations::background::{self, SIGHUP, SIGINT, SIGTERM};
 use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;
 

@@ -12,7 +12,7 @@ use crate::commands::Console;
 use crate::config::{Outbox, Settings, Table};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::shards;
+use crate::features::shards;
 use crate::postgres::Connector;
 
 mod after_publish;

@@ -8,13 +8,12 @@ use super::console::warn;
 use super::selection::{OPTIONS, SelectionArgs, show_period};
 use super::{Console, relay_settings};
 use crate::config::Settings;
+use crate::database::encoding::Schema;
+use crate::database::rows::criteria::RowIds;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::shell_word;
-use crate::operations::connect;
 use crate::postgres::query;
-use crate::printable;
-use crate::stored_state::Schema;
-use crate::table::criteria::RowIds;
+use crate::{connect, printable};
 
 mod database;
 mod event;

@@ -13,31 +13,29 @@ use std::sync::Arc;
 
 use super::teardown::{self, TeardownArgs};
 use super::{Console, relay_settings};
-use crate::catalog::{row_moves, slot};
 use crate::config::{OnPoison, Outbox, Settings};
+use crate::database::catalog::{row_moves, slot};
+use crate::database::encoding::Schema;
+use crate::database::rows::reader::TableReader;
+use crate::database::rows::selection;
+use crate::database::slot_admin::{CREATION_TIMEOUT, SlotInUseError, inspect, refuse, require_free, wait_for_creation};
+use crate::database::state::checkpoint::{self, HoldingCommand, LastHolderState};
+use crate::database::state::receipts::BATCH_ROWS;
+use crate::database::state::shard_layout::{self, ShardState};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::cleanup::by_horizon::{CleanupScan, RowVersion};
+use crate::features::cleanup::by_receipts::ReceiptScan;
+use crate::features::cleanup::cleaner::{Cleaner, DueRowCounts};
+use crate::features::evidence::HorizonEvidence;
+use crate::features::evidence::mode::CleanupMode;
+use crate::features::shards::{self, copies};
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
-use crate::operations::copies;
-use crate::operations::shards;
-use crate::operations::slot_admin::{
-    CREATION_TIMEOUT, SlotInUseError, inspect, refuse, require_free, wait_for_creation,
-};
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::{Connector, SqlSession};
-use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
+use crate::shutdown::Shutdown;
 use crate::status::Telemetry;
-use crate::store::checkpoint::{self, HoldingCommand, LastHolderState};
-use crate::store::receipts::BATCH_ROWS;
-use crate::store::shard_layout::{self, ShardState};
-use crate::stored_state::Schema;
-use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
-use crate::table::evidence::HorizonEvidence;
-use crate::table::reader::TableReader;
-use crate::table::receipts::ReceiptScan;
-use crate::table::recovery;
-use crate::table::sweep::{CleanupScan, RowVersion};
 use crate::units::{Lsn, counted};
 
 mod polling_relay;
@@ -86,7 +84,7 @@ impl HandBackArgs {
             self.publish_and_clean(&session, outbox, &relayed, console).await?;
             // This state prevents any relay from streaming.
             match checkpoint::read(&session, slot).await? {
-                Some(checkpoint) if recovery::begin(&session, &checkpoint, HoldingCommand::HandBack).await? => {}
+                Some(checkpoint) if selection::begin(&session, &checkpoint, HoldingCommand::HandBack).await? => {}
                 _ => return Err(SlotInUseError { slot: slot.clone(), holder: "another relay".to_owned() }.into()),
             }
         }

@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use super::cli::ParsedArguments;
 use super::config;
-use crate::catalog;
-use crate::config::import::{CatalogTable, ConnectorAndWorkerOptions, ImportError, TableNameSource};
 use crate::config::{Environment, environment};
+use crate::connect;
+use crate::database::catalog::{self, CatalogTable};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::predecessor::debezium::import::{ConnectorAndWorkerOptions, ImportError, TableNameSource};
 use crate::names::TableName;
-use crate::operations::connect;
 use crate::printable::Printable;
 
 /// The name of this command's connections in `pg_stat_activity`.

@@ -10,16 +10,18 @@ use tokio::time::{Instant, sleep};
 
 use crate::commands::Console;
 use crate::config::{Outbox, Settings};
+use crate::connect;
+use crate::database::encoding::Schema;
+use crate::database::state::definition;
+use crate::database::state::shards::is_slot_of;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::shards;
 use crate::message::outbox::EscapedText;
-use crate::operations::{connect, shards};
+use crate::parking::messages::left_behind::{self, FormerSlot};
+use crate::parking::messages::outcomes::OutcomeWatch;
+use crate::parking::messages::{ParkedDetails, ParkedMessageSummary, RemainingMessage};
+use crate::parking::{self, stranger_tables};
 use crate::postgres::SqlSession;
-use crate::store::parked::left_behind::{self, FormerSlot};
-use crate::store::parked::outcomes::OutcomeWatch;
-use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary, RemainingMessage};
-use crate::store::shards::is_slot_of;
-use crate::store::{definition, stranger_tables};
-use crate::stored_state::Schema;
 use crate::units::{counted, human_bytes};
 
 mod correction;
@@ -152,7 +154,7 @@ pub(super) fn describe_former(slot: &str, messages: u64) -> String {
 
 async fn find(session: &SqlSession, slots: &[String], id: i64) -> Fallible<ParkedDetails> {
     let reason = format!("no message with the id {id} is parked for slot {}", named(slots));
-    let details = parked::show(session, slots, id).await?;
+    let details = parking::messages::show(session, slots, id).await?;
     details.ok_or(Failure::new(FailureKind::CheckFailed, reason, "see `walpost parked list`"))
 }
 
@@ -240,7 +242,7 @@ async fn resolve(
     out: &mut dyn Write,
 ) -> Fallible {
     let watch = OutcomeWatch::begin(session, slots, &which.ids, which.all).await?;
-    let changed = parked::wish(session, slots, resolution, &which.ids, which.all).await?;
+    let changed = parking::messages::wish(session, slots, resolution, &which.ids, which.all).await?;
     if as_json {
         writeln!(out, "{:#}", json!({ "slot": named(slots), "wish": resolution, "ids": changed }))?;
     } else if changed.is_empty() {
@@ -261,7 +263,7 @@ async fn wait_for_relay(session: &SqlSession, ids: &[i64]) -> Fallible<Vec<Remai
     let deadline = Instant::now() + OUTCOME_WITHIN;
     loop {
         let is_late = Instant::now() >= deadline;
-        let left = parked::remaining(session, ids).await?;
+        let left = parking::messages::remaining(session, ids).await?;
         if is_late || !left.iter().any(|it| it.state != "parked" && it.has_relay) {
             return Ok(left);
         }

@@ -9,16 +9,16 @@ use serde_json::{Value, json};
 
 use super::Console;
 use crate::config::{Outbox, Settings};
+use crate::connect;
+use crate::database::encoding::Schema;
+use crate::database::state::definition;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::phantoms::failovers::{self, PhantomCount};
+use crate::features::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, time_text};
 use crate::kafka::reading::consumer::ConsumedRecord;
-use crate::kafka::reading::read_back::phantoms::{PhantomQuery, PhantomSearch, SearchProblem};
+use crate::kafka::reading::phantoms::{PhantomQuery, PhantomSearch, SearchProblem};
 use crate::message::outbox::EscapedText;
-use crate::operations::connect;
-use crate::relay::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, time_text};
 use crate::status::json_text;
-use crate::store::definition;
-use crate::store::failovers::{self, PhantomCount};
-use crate::stored_state::Schema;
 use crate::units::{Lsn, counted, human_bytes};
 
 /// The memory for the records of one failover, and the overhead of each.

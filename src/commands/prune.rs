@@ -10,22 +10,21 @@ use crate::commands::progress::bar;
 use crate::commands::selection::{Missing, SelectionArgs, TableFailures, ZoneWarning, plan_scan, show_period};
 use crate::commands::{Console, relay_settings};
 use crate::config::{Outbox, Settings, Table, TableState};
+use crate::database::encoding::Schema;
+use crate::database::rows::creation_time::Readings;
+use crate::database::rows::criteria::{RowCriteria, RowIds};
+use crate::database::rows::scans::ScanKind;
+use crate::database::state::pruning;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::outbox;
+use crate::features::cleanup::by_horizon::CleanupScan;
+use crate::features::cleanup::by_receipts::ReceiptScan;
+use crate::features::cleanup::cleaner::{self, Cleaner, DueRowCounts};
+use crate::features::cleanup::partitions::ring::Ring;
+use crate::features::cleanup::partitions::{days, observer};
+use crate::features::evidence::HorizonEvidence;
+use crate::features::evidence::last_row::{self, LastRowWatch};
+use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::{Connector, SqlSession, query};
-use crate::store::pruning;
-use crate::stored_state::Schema;
-use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
-use crate::table::creation_time::Readings;
-use crate::table::criteria::{RowCriteria, RowIds};
-use crate::table::days;
-use crate::table::evidence::HorizonEvidence;
-use crate::table::last_row::{self, LastRowWatch};
-use crate::table::partitions::observer;
-use crate::table::receipts::ReceiptScan;
-use crate::table::ring::Ring;
-use crate::table::scans::ScanKind;
-use crate::table::sweep::CleanupScan;
 use crate::units::{counted, human_seconds};
 
 mod partitions;
@@ -98,7 +97,7 @@ impl PruneArgs {
         let mut missing = Missing::all_of(&named);
         for (table, older_than) in ages {
             let pruning = async {
-                let cleaner = outbox::cleaner(session, table, CleanupMode::Delete { older_than }).await?;
+                let cleaner = cleaner::of_table(session, table, CleanupMode::Delete { older_than }).await?;
                 zone_warning.check(session, &cleaner.outbox.table, &cleaner.outbox.mapping, Readings::Both).await?;
                 if names_rows(&named) {
                     note_rows(session, &cleaner, &criteria, &mut missing).await?;

@@ -6,16 +6,17 @@ use std::time::Duration;
 use super::Console;
 use super::relay_settings::{self, NO_EVIDENCE};
 use crate::config::Settings;
+use crate::connect;
+use crate::database::encoding::Schema;
+use crate::database::state::checkpoint::HoldingCommand;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::KafkaSink;
-use crate::operations::{connect, copies, shards};
-use crate::recovery::{
+use crate::features::joining::added_entries::{self, Acceptor};
+use crate::features::recovery::{
     self, FilteredRowsPolicy, OperatorChoices, Recovery, RecoveryKind, RecoveryPlan, SlotHandling, Work,
 };
-use crate::relay::shutdown::Shutdown;
-use crate::store::checkpoint::HoldingCommand;
-use crate::stored_state::Schema;
-use crate::table::added_entries::{self, Acceptor};
+use crate::features::shards::{self, copies};
+use crate::kafka::KafkaSink;
+use crate::shutdown::Shutdown;
 
 mod gaps;
 mod polling_relay;

@@ -4,9 +4,9 @@ use std::io::Write as _;
 
 use super::Console;
 use crate::config::{Outbox, Settings};
+use crate::database::state::definition;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::postgres::Client;
-use crate::store::definition;
 
 /// The consequence of different settings for a command that publishes rows.
 pub(super) const NO_EVIDENCE: &str = "the records will differ from the relay's, so cleanup will keep their rows";

@@ -5,18 +5,17 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use crate::cleanup::CleanupThread;
-use crate::commands::certificates;
-use crate::commands::{Console, exit};
+use crate::background;
+use crate::commands::{Console, certificates, exit};
 use crate::config::{Http, Outbox, Settings};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::cleanup::CleanupThread;
 use crate::kafka::credentials::Credentials;
 use crate::kafka::{InvalidKafkaSettings, KafkaSink};
 use crate::message::router::Router;
-use crate::operations::background;
 use crate::postgres::Connector;
-use crate::relay::shutdown::Shutdown;
 use crate::relay::{Relay, RunOptions};
+use crate::shutdown::Shutdown;
 use crate::status::server::{self, Server};
 use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
 

@@ -7,16 +7,16 @@ use jiff::Timestamp;
 
 use super::Console;
 use super::console::warn;
-use crate::catalog::TableFacts;
 use crate::config::{self, Outbox, Table};
+use crate::database::catalog::TableFacts;
+use crate::database::rows::creation_time::{self, Readings};
+use crate::database::rows::criteria::{CriteriaError, RowCriteria, RowIds, TimeBound};
+use crate::database::rows::scans::{self, ScanKind};
+use crate::database::state::table_list::some_of;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::message::outbox::Mapping;
 use crate::names::shell_word;
 use crate::postgres::Client;
-use crate::store::table_list::some_of;
-use crate::table::creation_time::{self, Readings};
-use crate::table::criteria::{CriteriaError, RowCriteria, RowIds, TimeBound};
-use crate::table::scans::{self, ScanKind};
 
 mod missing;
 mod time;

@@ -4,24 +4,24 @@
 use std::io::Write;
 
 use super::Console;
-use crate::catalog::history::remedy_after_repair;
-use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
-use crate::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
 use crate::config::{Outbox, Preset, Settings, Table};
+use crate::connect;
+use crate::database::catalog::history::remedy_after_repair;
+use crate::database::catalog::server::{self, ServerFacts};
+use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
+use crate::database::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
+use crate::database::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
+use crate::database::state::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
+use crate::database::state::interval;
+use crate::database::state::shard_layout::{self, ShardState};
+use crate::database::state::steps::{self, FingerprintUpdate, StepError};
+use crate::database::state::table_list::Watches;
 use crate::failure::{Failure, Fallible};
+use crate::features::evidence::mode::CleanupMode;
+use crate::features::predecessor::debezium::take_over::TakeOver;
 use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
-use crate::operations::connect;
-use crate::operations::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::postgres::Client;
-use crate::store::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
-use crate::store::interval;
-use crate::store::shard_layout::{self, ShardState};
-use crate::store::steps::{self, FingerprintUpdate, StepError};
-use crate::store::table_list::Watches;
-use crate::store::take_over::TakeOver;
-use crate::table::cleanup::CleanupMode;
 
 mod existing_rows;
 mod exposure;

@@ -4,20 +4,22 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use crate::catalog::scheduled::{self, ScheduledTable};
-use crate::catalog::{checkpoint, slot};
 use crate::commands::{Console, default_slot};
 use crate::config::{AutoRecover, Outbox, Settings};
+use crate::connect;
+use crate::database::catalog::scheduled::{self, ScheduledTable};
+use crate::database::catalog::{checkpoint, slot};
+use crate::database::state::definition;
+use crate::database::state::other_outboxes::Intent;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::{connect, outbox, shards};
-use crate::relay::session::slot_status;
+use crate::features::evidence::outbox;
+use crate::features::shards;
 use crate::status::client::{RequestError, TIMEOUT, request_status};
 use crate::status::{
     RecentActivity, ScheduledStatus, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness,
 };
-use crate::store::definition;
-use crate::store::other_outboxes::Intent;
+use crate::stream::session::slot_status;
 
 mod other_relay;
 

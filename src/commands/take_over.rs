@@ -19,21 +19,22 @@ use tokio::time::sleep;
 
 use super::Console;
 use super::setup::{Setup, SetupArgs};
-use crate::catalog::{self, Inspection, TableFacts, columns, slot};
 use crate::config::{Outbox, Settings};
+use crate::connect;
+use crate::database::catalog::{self, Inspection, TableFacts, columns, slot};
+use crate::database::encoding::Schema;
+use crate::database::slot_admin::{inspect, inspect_table, lock, refuse, require_free};
+use crate::database::state::{checkpoint, definition, interval, pre_slot_rows, shard_layout};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::slot_admin::{check_topics, inspect, inspect_table, lock, refuse, require_free};
-use crate::operations::{connect, copies};
+use crate::features::predecessor::continuity;
+use crate::features::predecessor::debezium::take_over::{self, ReplacedConnector, TakeOver};
+use crate::features::shards::copies;
 use crate::postgres::{Client, ErrorKind, query};
-use crate::relay::shutdown::Shutdown;
-use crate::store::take_over::{self, ReplacedConnector, TakeOver};
-use crate::store::{checkpoint, definition, interval, pre_slot_rows, shard_layout};
-use crate::stored_state::Schema;
+use crate::shutdown::Shutdown;
 use crate::units::Lsn;
 
 mod connector;
-mod coverage;
 mod waiting;
 
 use connector::{ConnectorArgument, OldConnector};
@@ -174,7 +175,7 @@ impl TakeOverArgs {
                 "warning: kafka.brokers is not set, so the existing topics are not checked until `walpost run`"
             )?;
         }
-        check_topics(client, outbox).await?;
+        continuity::require_same_partitions(client, outbox).await?;
         for connector in &mut connectors {
             connector.inspect(client, tables).await?;
         }

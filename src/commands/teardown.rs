@@ -5,23 +5,23 @@
 use std::io::Write;
 
 use super::Console;
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::scheduled::ScheduledTable;
-use crate::catalog::slot::SlotFacts;
-use crate::catalog::{Inspection, PublicationFacts, slot};
 use crate::config::{Outbox, Settings};
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::catalog::scheduled::ScheduledTable;
+use crate::database::catalog::slot::{self, SlotFacts};
+use crate::database::catalog::{Inspection, PublicationFacts};
+use crate::database::encoding::Schema;
+use crate::database::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
+use crate::database::state::shard_layout::{self, ShardState};
+use crate::database::state::{checkpoint, definition, interval, pre_slot_rows, receipts, steps};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::cleanup::partitions;
+use crate::features::cleanup::partitions::days::{self, PartitionSupply};
+use crate::features::predecessor::debezium::take_over;
+use crate::features::recovery::new_tables;
+use crate::features::shards;
 use crate::names::{TableName, quote_ident};
-use crate::operations::shards;
-use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::postgres::{Client, Connector, QueryError};
-use crate::store::shard_layout::ShardState;
-use crate::store::{
-    checkpoint, definition, interval, new_tables, pre_slot_rows, receipts, shard_layout, steps, take_over,
-};
-use crate::stored_state::Schema;
-use crate::table::days::{self, PartitionSupply};
-use crate::table::partitions;
 use crate::units::counted;
 
 /// The arguments of `walpost teardown`.

@@ -15,9 +15,9 @@ use crossterm::{execute, queue};
 use futures_util::{StreamExt as _, stream};
 use tokio::time::sleep;
 
+use crate::background::{self, SIGHUP, SIGTERM};
 use crate::config::Settings;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::background::{self, SIGHUP, SIGTERM};
 use crate::status::client::{TIMEOUT, request_status};
 use lines::{LineStyle, StyledLine, Terminal};
 

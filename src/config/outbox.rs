@@ -72,7 +72,7 @@ impl Deref for Table {
 
 impl Outbox {
     /// Returns the outbox as the settings declare it, with no matches of patterns and no stored definitions. That is
-    /// enough to find its slots and to validate it. To read its rows, use `store::definition::apply` instead.
+    /// enough to find its slots and to validate it. To read its rows, use `state::definition::apply` instead.
     pub fn declared(settings: &Settings) -> Outbox {
         Outbox { list: TableList::new(settings), settings: Arc::new(settings.clone()) }
     }

@@ -1,6 +1,6 @@
 //! The list of an outbox's tables.
 //!
-//! The settings give the *entries*, of which `postgres.table` is the first. `store::definition::apply` finds their
+//! The settings give the *entries*, of which `postgres.table` is the first. `state::definition::apply` finds their
 //! *tables* in the database.
 
 use std::collections::BTreeMap;

@@ -3,3 +3,6 @@
 pub(crate) mod consumer;
 pub mod read_back;
 pub(crate) mod sample;
+pub mod phantoms;
+pub mod range_reader;
+pub mod search;

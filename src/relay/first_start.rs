@@ -3,14 +3,15 @@
 
 use tokio::time::Instant;
 
-use super::continuity::{self, TopicContents};
 use crate::config::Outbox;
+use crate::database::state::first_start::{self, UnstartedSlot};
+use crate::database::state::other_outboxes::OtherOutboxes;
+use crate::database::state::{pre_slot_rows, table_list};
 use crate::diagnosis::Diagnosis;
+use crate::features::predecessor::continuity::{self, TopicContents};
+use crate::features::recovery::pre_slot_rows::{COUNTED_MAX, PreSlotRows};
+use crate::features::recovery::{new_tables, pre_slot_rows as search};
 use crate::postgres::{Client, QueryError, query};
-use crate::store::first_start::{self, UnstartedSlot};
-use crate::store::other_outboxes::OtherOutboxes;
-use crate::store::{new_tables, pre_slot_rows, table_list};
-use crate::table::pre_slot_rows::{self as search, COUNTED_MAX, PreSlotRows};
 
 /// A refusal is repeated without another search for this multiple of the time that the search took.
 const SEARCH_PAUSE_FACTOR: u32 = 10;

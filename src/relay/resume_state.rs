@@ -1,20 +1,16 @@
 //! The state that a relay carries from one session to the next. This module performs no I/O and reads no clock.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 
-use crate::catalog::DatabaseIdentity;
-use crate::catalog::history::{HistoryCheck, HistoryMemory, ResumeFacts, ResumeVerdict, StreamProgress};
 use crate::config::Settings;
-use crate::relay::ack::DeliveredRows;
-use crate::relay::protocol::{self, PgoutputMode};
-use crate::relay::session::SessionCarryover;
-use crate::store::checkpoint::{Checkpoint, LastHolderState};
+use crate::database::catalog::DatabaseIdentity;
+use crate::database::catalog::history::{HistoryCheck, HistoryMemory, ResumeFacts, ResumeVerdict, StreamProgress};
+use crate::database::state::checkpoint::{Checkpoint, LastHolderState};
+use crate::database::state::leader::ACQUISITION_DELAY;
+use crate::stream::ack::DeliveredRows;
+use crate::stream::session::SessionCarryover;
+use crate::stream::session::protocol::{self, PgoutputMode};
 use crate::units::Lsn;
-
-/// Requests of a previous leader that crashed may still reach the brokers for this long.
-pub const ACQUISITION_DELAY: Duration = Duration::from_secs(5);
 
 /// Remembers how far this process has read and confirmed, on which history of the WAL, and which later rows it has
 /// already delivered.
@@ -165,7 +161,7 @@ impl ResumeState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::slot::{SlotFacts, WalStatus};
+    use crate::database::catalog::slot::{SlotFacts, WalStatus};
 
     fn identity(flush_lsn: u64) -> DatabaseIdentity {
         DatabaseIdentity {

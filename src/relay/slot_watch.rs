@@ -7,12 +7,13 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::start::SetupHook;
-use super::{control, session};
-use crate::catalog::slot::{self, SlotFacts};
 use crate::config::Settings;
+use crate::database::catalog::slot::{self, SlotFacts};
+use crate::database::state::shard_layout;
 use crate::postgres::{Connector, ErrorKind};
+use crate::relay::control;
 use crate::status::{ConnectionStatus, Target, Telemetry};
-use crate::store::shard_layout;
+use crate::stream::session;
 
 /// The pause before each query. Kafka normally responds sooner, so a normal start runs no query.
 const PAUSE: Duration = Duration::from_secs(3);

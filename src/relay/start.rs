@@ -1,7 +1,7 @@
 //! Starts a session. It inspects the database, decides whether and from where this relay may stream, acquires the slot,
 //! and only then changes the checkpoint. Anything that prevents this is a [`StartBlocked`].
 //!
-//! At the start of a session, the relay inspects the database. From the result, `src/catalog/history.rs` decides
+//! At the start of a session, the relay inspects the database. From the result, `src/database/catalog/history.rs` decides
 //! whether to resume, to begin a new epoch, or to recover. Its comment also orders all positions. The relay then
 //! acquires the slot and inspects the database again, because another relay may have used the slot in between. Only
 //! after that second inspection does the relay register itself in the checkpoint as the slot's holder.
@@ -19,39 +19,39 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, timeout};
 
-use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::fingerprint::ObjectNewerThanSlot;
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::scheduled::ScheduledTable;
-use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, InspectedTable, Inspection};
 use crate::config::{ListedTable, Outbox, TableState};
+use crate::database::catalog::checkpoint::Checkpoint;
+use crate::database::catalog::fingerprint::ObjectNewerThanSlot;
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::catalog::scheduled::ScheduledTable;
+use crate::database::catalog::slot::{self, SlotFacts};
+use crate::database::catalog::{self, InspectedTable, Inspection};
+use crate::database::encoding;
+use crate::database::state::receipts::ReceiptQueue;
+use crate::database::state::{checkpoint, definition, leader, owner, shard_layout};
 use crate::diagnosis::ErrorChainText as _;
+use crate::features::joining::added_entries::{self, Acceptor};
+use crate::features::joining::joiner::Joiner;
+use crate::features::phantoms::PhantomWatch;
+use crate::features::predecessor::continuity::may_have_other_producer;
+use crate::features::predecessor::debezium::take_over::{self, TakeOver};
+use crate::features::predecessor::poller::{polled_rows, skipped_backfill};
 use crate::names::TablePattern;
+use crate::parking;
+use crate::parking::messages::{Rerouting, left_behind};
 use crate::postgres::error::ErrorKind;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::RunOptions;
-use crate::relay::continuity::{TopicGate, may_have_other_producer};
-use crate::relay::control::{self, ControlConnection};
-use crate::relay::ending::SessionGoal;
 use crate::relay::first_start::FirstStartGate;
-use crate::relay::joiner::{Joiner, TableProblem};
-use crate::relay::phantoms::PhantomWatch;
-use crate::relay::polled_rows;
-use crate::relay::protocol::PgoutputMode;
 use crate::relay::resume_state::ResumeState;
-use crate::relay::session::{SessionCarryover, SessionStart};
 use crate::status::{LeaderStatus, State, Telemetry};
-use crate::store::checkpoint::{self};
-use crate::store::parked::{self, Rerouting, left_behind};
-use crate::store::receipts::ReceiptQueue;
-use crate::store::take_over::{self, TakeOver};
-use crate::store::{definition, shard_layout};
-use crate::store::{leader, owner};
-use crate::stored_state;
-use crate::table::added_entries::{self, Acceptor};
-use crate::table::polling_relay::skipped_backfill;
+use crate::stream::control::{ControlConnection, TableProblem};
+use crate::stream::session::ending::SessionGoal;
+use crate::stream::session::protocol::PgoutputMode;
+use crate::stream::session::server_watch::APPLICATION_NAME;
+use crate::stream::session::{SessionCarryover, SessionStart};
+use crate::stream::window::gate::RecordGate;
 use crate::units::Lsn;
 
 mod begin;
@@ -69,8 +69,6 @@ use blocked::{RETRIES, acquisition_hangs, misconfigured, start_position, still_r
 pub(crate) use blocked::{StartBlocked, slot_in_use};
 use checks::{check_settings, wait_until_released};
 
-/// The name of the connection in `pg_stat_replication`.
-pub(super) const APPLICATION_NAME: &str = "walpost";
 /// The time limit for acquiring the checkpoint. It keeps a wait for a lock from looking like a slow start. The
 /// size of `walpost.parked_messages` adds to it.
 const ACQUISITION_WITHIN: Duration = Duration::from_secs(10);
@@ -119,7 +117,7 @@ pub(crate) struct SessionStarter {
     telemetry: Arc<Telemetry>,
     goal: SessionGoal,
     /// The checks of existing topics, if this is the first run of the slot.
-    topic_gate: Option<TopicGate>,
+    topic_gate: Option<Arc<dyn RecordGate>>,
     first_start: FirstStartGate,
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
     reservation: Option<ControlConnection>,
@@ -238,7 +236,7 @@ impl SessionStarter {
         let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
         let reservation = self.reservation.take();
         let joiner = self.joiner.take();
-        let control = self.connector.sql(control::APPLICATION_NAME).await;
+        let control = self.connector.sql(crate::relay::control::APPLICATION_NAME).await;
         if let (Err(error), Some(hook)) = (&control, &mut self.prepare)
             && error.kind() == ErrorKind::NoDatabase
         {
@@ -284,7 +282,7 @@ impl SessionStarter {
         self.join_before_catching_up(&control, &inspection).await?;
         left_behind::inherit(&control, &self.outbox, &self.outbox_name).await?;
 
-        self.parked_scan_time = parked::scan_time(&control).await.unwrap_or_default();
+        self.parked_scan_time = parking::messages::scan_time(&control).await.unwrap_or_default();
         let mut replication = Connection::connect(&self.connector, APPLICATION_NAME).await?;
         replication.ask_for_messages(self.outbox.messages.prefix.is_some());
         let protocol = self.resume_state.protocol(&self.outbox);
@@ -441,5 +439,5 @@ impl SessionStarter {
 fn holder() -> String {
     let host = whoami::hostname().unwrap_or_default();
     let started = UNIX_EPOCH.elapsed().unwrap_or_default();
-    stored_state::holder::of_relay(&host, std::process::id(), started)
+    encoding::holder::of_relay(&host, std::process::id(), started)
 }

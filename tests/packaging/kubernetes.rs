@@ -9,7 +9,7 @@ use yaml_rust2::YamlLoader;
 
 use super::chart::{ALL_OF_IT, chart};
 use super::cluster::{Namespace, free_ports, wait_some};
-use super::{output, repository, said, walpost};
+use super::{output, said, walpost};
 
 const IMAGE: &str = "--set image.repository=registry.example/walpost";
 

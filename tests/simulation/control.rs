@@ -8,26 +8,26 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::Instant;
-use walpost::catalog::DatabaseIdentity;
-use walpost::catalog::fingerprint::StoredFingerprint;
-use walpost::catalog::lineage::Lineage;
-use walpost::catalog::slot::SlotFacts;
 use walpost::config::AutoRecover;
+use walpost::database::catalog::DatabaseIdentity;
+use walpost::database::catalog::fingerprint::StoredFingerprint;
+use walpost::database::catalog::lineage::Lineage;
+use walpost::database::catalog::slot::SlotFacts;
+use walpost::database::state::checkpoint::CheckpointOutcome;
+use walpost::database::state::receipts::ReceiptQueue;
 use walpost::diagnosis::Diagnosis;
 use walpost::names::TableName;
+use walpost::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
+use walpost::parking::queues::{OrderingScope, ParkedMessage};
 use walpost::postgres::ErrorKind;
-use walpost::relay::control::database::{
+use walpost::status::State;
+use walpost::stream::control::database::{
     Answer, CheckpointLost, ConnectionFailure, ControlDatabase, FingerprintChange, Observation, SynchronousStandbys,
     TableCheck,
 };
-use walpost::relay::control::{
+use walpost::stream::control::{
     ControlConnection, ControlConnectionEvent, ControlConnectionRequest, ControlWorker, TableNews,
 };
-use walpost::status::State;
-use walpost::store::checkpoint::CheckpointOutcome;
-use walpost::store::parked::{ActionableMessage, ParkedSize, RetryBatchResults};
-use walpost::store::parked_queues::{OrderingScope, ParkedMessage};
-use walpost::store::receipts::ReceiptQueue;
 use walpost::units::Lsn;
 
 use crate::log::RowId;

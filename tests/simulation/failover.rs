@@ -2,10 +2,10 @@
 //! relay's own rules, it decides when a relay must recover by itself and when it must not.
 
 use tokio::time::Instant;
-use walpost::catalog::history::auto_recovery::RecoveryNote;
 use walpost::config::AutoRecover;
+use walpost::database::state::checkpoint::LastHolderState;
+use walpost::database::state::recovery_note::RecoveryNote;
 use walpost::postgres::HostList;
-use walpost::store::checkpoint::LastHolderState;
 use walpost::units::Lsn;
 
 use crate::log::RowId;

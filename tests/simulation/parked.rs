@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use walpost::config::Outbox;
 use walpost::message::router::Router;
-use walpost::store::parked::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
-use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, reroute};
+use walpost::parking::messages::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
+use walpost::parking::queues::{OrderingScope, ParkedMessage, ParkedQueues, ParkingCause, reroute};
 use walpost::units::Lsn;
 
 use crate::log::{RowId, RowKind};
@@ -105,7 +105,7 @@ impl ParkedTable {
                 message.key = Some(key);
             }
         }
-        let mut heads: Vec<(OrderingScope, Option<walpost::store::parked_queues::StreamPosition>)> = Vec::new();
+        let mut heads: Vec<(OrderingScope, Option<walpost::parking::queues::StreamPosition>)> = Vec::new();
         for entry in &self.messages {
             let Some(scope) = entry.message.scope() else { continue };
             let position = entry.message.position;

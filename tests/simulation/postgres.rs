@@ -6,12 +6,12 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walpost::catalog::DatabaseIdentity;
-use walpost::catalog::history::ResumeFacts;
-use walpost::catalog::history::auto_recovery::RecoveryNote;
-use walpost::catalog::slot::{SlotFacts, SlotFlags, WalStatus};
+use walpost::database::catalog::DatabaseIdentity;
+use walpost::database::catalog::history::ResumeFacts;
+use walpost::database::catalog::slot::{SlotFacts, SlotFlags, WalStatus};
+use walpost::database::state::checkpoint::{Checkpoint, CheckpointOutcome, LastHolderState, ReplaceableCheckpoint};
+use walpost::database::state::recovery_note::RecoveryNote;
 use walpost::status;
-use walpost::store::checkpoint::{Checkpoint, CheckpointOutcome, LastHolderState, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 use crate::kafka::bootstrap::CLUSTER;

@@ -7,21 +7,21 @@ use std::time::Duration;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use walpost::catalog::history::ResumeVerdict;
 use walpost::config::Outbox;
+use walpost::database::catalog::history::ResumeVerdict;
+use walpost::database::state::checkpoint::{LastHolderState, ReplaceableCheckpoint};
+use walpost::database::state::receipts::{ReceiptQueue, ReceiptStore};
 use walpost::kafka::KafkaSink;
 use walpost::message::router::Router;
 use walpost::postgres::replication::stream::Stream;
-use walpost::relay::ReceiptIssuer;
-use walpost::relay::protocol::{PgoutputMode, ProtocolSwitchRequest};
 use walpost::relay::resume_state::{AcquiredSlot, ResumeState};
-use walpost::relay::session::{
+use walpost::shutdown::Shutdown;
+use walpost::status::{State as RelayState, Telemetry};
+use walpost::stream::session::protocol::{PgoutputMode, ProtocolSwitchRequest};
+use walpost::stream::session::{
     DrainResult, KnownTables, Session, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart,
 };
-use walpost::relay::shutdown::Shutdown;
-use walpost::status::{State as RelayState, Telemetry};
-use walpost::store::checkpoint::{LastHolderState, ReplaceableCheckpoint};
-use walpost::store::receipts::{ReceiptQueue, ReceiptStore};
+use walpost::stream::window::receipts::ReceiptIssuer;
 use walpost::units::Lsn;
 
 use crate::control::SimulatedControl;

@@ -10,16 +10,13 @@ use tokio::task::{LocalSet, spawn_local};
 use tokio::time::Instant;
 use walpost::config::OnPoison;
 use walpost::injected_bug::{Bug, inject};
-use walpost::relay::protocol::PgoutputMode;
 use walpost::status::State as RelayState;
+use walpost::stream::session::protocol::PgoutputMode;
 
-use crate::faults;
-use crate::kafka;
 use crate::killable::{KillSwitch, Killable};
-use crate::parked;
 use crate::postgres::SlotCondition;
-use crate::relay;
 use crate::world::{PostgresStatus, SharedWorld, SimulatedEnvironment, TraceMode, WorldState};
+use crate::{faults, kafka, parked, relay};
 
 /// The time within which the relays must catch up after the last fault.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(900);

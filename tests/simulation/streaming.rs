@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use walpost::pgoutput::decoder::DecodeError;
 use walpost::pgoutput::parser::encode::{self, Cell, in_block};
 use walpost::pgoutput::streamed::StreamingFallbackReason;
-use walpost::relay::protocol::FallbackCause;
+use walpost::stream::session::protocol::FallbackCause;
 use walpost::units::Lsn;
 
 use crate::log::BEGINNING;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::config::WaitUntilVisible;
-use walpost::relay::control::{ControlConnectionEvent, TransactionQuestion};
-use walpost::relay::visibility::Snapshot;
+use walpost::stream::control::{ControlConnectionEvent, TransactionQuestion};
+use walpost::stream::visibility::Snapshot;
 use walpost::units::Lsn;
 
 use crate::log::{CommittedTransaction, RowId};

@@ -5,7 +5,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-use walpost::catalog::TableFacts;
+use walpost::database::catalog::TableFacts;
 use walpost::pgoutput::parser::encode::{self, Cell};
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::replication::protocol::{MESSAGE_BYTES_MAX, take_message};

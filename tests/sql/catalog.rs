@@ -1,12 +1,11 @@
 //! Tests the catalog queries with different roles, and the setup plan that is derived from their results.
 
-use walpost::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind};
-use walpost::catalog::{self, TableLookup};
-use walpost::catalog::{server, slot};
 use walpost::config::Preset;
+use walpost::database::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind};
+use walpost::database::catalog::{self, TableLookup, server, slot};
+use walpost::database::encoding::Schema;
+use walpost::database::state::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
 use walpost::names::TableName;
-use walpost::store::checkpoint::{self, CheckpointOutcome, CheckpointWriter};
-use walpost::stored_state::Schema;
 use walpost::units::Lsn;
 
 use super::database::*;

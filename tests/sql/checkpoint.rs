@@ -5,9 +5,10 @@ use std::time::Instant;
 use walpost::config::WaitUntilVisible;
 use walpost::postgres::QueryError;
 
-use walpost::catalog;
-use walpost::catalog::slot;
-use walpost::store::checkpoint::{self, CheckpointOutcome, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
+use walpost::database::catalog::{self, slot};
+use walpost::database::state::checkpoint::{
+    self, CheckpointOutcome, LastHolderState, NewCheckpoint, ReplaceableCheckpoint,
+};
 use walpost::units::Lsn;
 
 #[tokio::test]
@@ -286,8 +287,11 @@ async fn a_slot_that_is_taken_over_late_gets_a_horizon_before_its_unsent_rows() 
     }
     database.begin().await;
     let horizon = database.record().await.horizon.unwrap();
-    let at_risk = walpost::table::recovery::written_since(horizon);
-    assert_eq!(walpost::catalog::count_rows(&database.client, &database.table().await, &at_risk).await.unwrap(), 1);
+    let at_risk = walpost::database::rows::selection::written_since(horizon);
+    assert_eq!(
+        walpost::database::catalog::count_rows(&database.client, &database.table().await, &at_risk).await.unwrap(),
+        1
+    );
     database.clean_up().await;
 }
 

@@ -1,9 +1,9 @@
 //! Tests which rows and daily partitions the horizon lets cleanup remove, and the reading of a polling relay's marks.
 
 use serde_json::json;
-use walpost::store::receipts::UnsentReason;
-use walpost::table::cleanup::CleanupMode;
-use walpost::table::marks::PollerMarkReader;
+use walpost::database::state::receipts::UnsentReason;
+use walpost::features::evidence::mode::CleanupMode;
+use walpost::features::predecessor::poller::marks::PollerMarkReader;
 
 use super::database::*;
 use super::outbox::*;

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Config, NoTls};
-use walpost::catalog::slot;
-use walpost::catalog::{self, DatabaseIdentity, TableFacts, TableLookup};
 use walpost::commands::Console;
 use walpost::commands::doctor::{self, CheckResult, CheckSeverity};
 use walpost::commands::setup::{Setup, SetupArgs};
 use walpost::commands::teardown::TeardownArgs;
 use walpost::config::{Outbox, Secret, SecretSource, Settings};
+use walpost::database::catalog::{self, DatabaseIdentity, TableFacts, TableLookup, slot};
+use walpost::database::state::checkpoint::{
+    self, CheckpointWriter, LastHolderState, NewCheckpoint, ReplaceableCheckpoint,
+};
 use walpost::failure::Failure;
 use walpost::names::TableName;
 use walpost::postgres::Client;
-use walpost::store::checkpoint::{self, CheckpointWriter, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
 use walpost::units::Lsn;
 
 pub const WITHIN: Duration = Duration::from_secs(20);
@@ -110,7 +111,7 @@ impl TestDatabase {
     /// Creates the outbox table, the `walpost` schema, the publication and the slot.
     pub async fn set_up(&self) {
         self.sql(include_str!("../../sql/001_outbox_table.sql")).await;
-        self.sql(&walpost::catalog::setup_plan::schema_upgrade().sql).await;
+        self.sql(&walpost::database::catalog::setup_plan::schema_upgrade().sql).await;
         self.sql(include_str!("../../sql/010_publication.sql")).await;
         slot::create(&self.client, self.version, &self.slot, WITHIN).await.unwrap();
     }

@@ -1,7 +1,7 @@
 //! Tests `setup --failover`, which lets standbys synchronize a slot that an earlier version or another tool created.
 
-use walpost::catalog::slot;
 use walpost::commands::setup::SetupArgs;
+use walpost::database::catalog::slot;
 use walpost::failure::FailureKind;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;

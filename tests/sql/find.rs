@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use walpost::database::rows::scans::ScanKind;
+use walpost::database::state::receipts::UnsentReason;
+use walpost::features::evidence::find::{self, TableRowFacts};
+use walpost::features::evidence::mode::CleanupMode;
 use walpost::pgoutput::Row;
-use walpost::store::receipts::UnsentReason;
-use walpost::table::cleanup::CleanupMode;
-use walpost::table::find::{self, TableRowFacts};
-use walpost::table::scans::ScanKind;
 
 use super::database::*;
 use super::outbox::*;

@@ -1,7 +1,7 @@
 //! Tests the gaps of tables that a user has added to the publication while they had rows.
 
 use walpost::diagnosis::Diagnosis;
-use walpost::store::gaps;
+use walpost::parking::gaps;
 
 use super::database::*;
 use super::outbox::*;

@@ -1,7 +1,7 @@
 //! Tests which rows a table brings when it joins the publication, and the questions to the catalog that precede that.
 
 use serde_json::{Value, json};
-use walpost::catalog::COLUMN_LISTS;
+use walpost::database::catalog::COLUMN_LISTS;
 
 use super::database::*;
 use super::outbox::*;

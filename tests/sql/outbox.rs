@@ -9,14 +9,14 @@ use walpost::commands::Console;
 use walpost::commands::cli::{Command, ParsedArguments};
 use walpost::commands::setup::SetupArgs;
 use walpost::config::{Outbox, Settings};
+use walpost::database::state::receipts::{ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
 use walpost::failure::Failure;
+use walpost::features::cleanup::cleaner::{self, Cleaner};
+use walpost::features::evidence::mode::CleanupMode;
 use walpost::message::receipt::{Receipt, ReceiptColumns};
-use walpost::operations::outbox;
+use walpost::parking::messages::{ParkedStore, RetryBatchResults};
+use walpost::parking::queues::{ParkedMessage, ParkingCause, StreamPosition};
 use walpost::postgres::Connector;
-use walpost::store::parked::{ParkedStore, RetryBatchResults};
-use walpost::store::parked_queues::{ParkedMessage, ParkingCause, StreamPosition};
-use walpost::store::receipts::{ReceiptOutcome, ReceiptQueue, ReceiptStore, UnsentReason};
-use walpost::table::cleanup::{Cleaner, CleanupMode};
 use walpost::units::Lsn;
 
 use super::database::*;
@@ -103,7 +103,7 @@ impl TestOutbox {
 
     pub async fn cleaner(&self, mode: CleanupMode) -> Cleaner {
         let session = Connector::new(&self.settings.postgres).unwrap().sql("test").await.unwrap();
-        outbox::cleaner(&session, &Outbox::declared(&self.settings).reference_table(), mode).await.unwrap()
+        cleaner::of_table(&session, &Outbox::declared(&self.settings).reference_table(), mode).await.unwrap()
     }
 
     /// Runs `prune` for the rows that are older than an hour, and returns its first report.

@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use walpost::message::router::Header;
-use walpost::store::parked::{self, ParkedAction, ParkedStore, RetryBatchResults};
-use walpost::store::parked_queues::reference::{self, ValueReference};
-use walpost::store::parked_queues::{OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition};
+use walpost::parking;
+use walpost::parking::messages::{ParkedAction, ParkedStore, RetryBatchResults};
+use walpost::parking::queues::reference::{self, ValueReference};
+use walpost::parking::queues::{OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition};
 use walpost::units::Lsn;
 
 use super::database::*;
@@ -81,19 +82,23 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
         keyless,
     ];
     store.park(&database.client, &messages).await.unwrap();
-    let lsns =
-        |work: &[parked::ActionableMessage]| work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>();
-    assert_eq!(lsns(&parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap()), [0; 0]);
+    let lsns = |work: &[parking::messages::ActionableMessage]| {
+        work.iter().map(|work| work.position.commit_lsn.0).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        lsns(&parking::messages::RequestWatch::default().resolved(&database.client, &store).await.unwrap()),
+        [0; 0]
+    );
 
     let slots = [store.slot.clone()];
-    let listed = parked::list(&database.client, &slots, false, 100).await.unwrap();
+    let listed = parking::messages::list(&database.client, &slots, false, 100).await.unwrap();
     assert_eq!(listed.iter().map(|message| message.behind).collect::<Vec<_>>(), [2, 2, 0, 0]);
     assert_eq!(listed[0].error, "a\u{fffd}b");
     let id = |key: &str| listed.iter().find(|message| message.message_id == key).unwrap().id;
     let first = id("a-100-0");
-    assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [first]);
-    assert_eq!(parked::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
-    let work = parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
+    assert_eq!(parking::messages::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [first]);
+    assert_eq!(parking::messages::wish(&database.client, &slots, "retry", &[first], false).await.unwrap(), [0; 0]);
+    let work = parking::messages::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
     assert_eq!(lsns(&work), [100, 110]);
     assert_eq!((work[0].resolution, work[0].epoch, work[0].scope()), (ParkedAction::Publish, 7, Some(scope("a"))));
     assert_eq!(work[0].value.as_deref(), Some(b"\x00\xffvalue".as_slice()));
@@ -109,13 +114,13 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     };
     let (gone, empty) = store.settle(&database.client, &outcome, None).await.unwrap();
     assert_eq!((gone.messages, gone.bytes, empty), (1, 7, vec![]));
-    let shown = parked::show(&database.client, &slots, work[1].id).await.unwrap().unwrap();
+    let shown = parking::messages::show(&database.client, &slots, work[1].id).await.unwrap().unwrap();
     assert_eq!((shown.message.state.as_str(), shown.message.attempts), ("parked", 1));
-    assert!(parked::show(&database.client, &slots, first).await.unwrap().is_none());
+    assert!(parking::messages::show(&database.client, &slots, first).await.unwrap().is_none());
 
-    let all = parked::wish(&database.client, &slots, "discard", &[], true).await.unwrap();
+    let all = parking::messages::wish(&database.client, &slots, "discard", &[], true).await.unwrap();
     assert_eq!(all.len(), 4, "messages that are only queued need no decision");
-    let work = parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
+    let work = parking::messages::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
     assert_eq!(lsns(&work), [50, 100, 110, 120, 130]);
     assert_eq!(work.iter().filter(|work| work.resolution == ParkedAction::Publish).count(), 1);
     let done = work.iter().map(|work| work.id).collect();
@@ -164,8 +169,10 @@ async fn a_referenced_value_is_read_from_the_outbox_or_reported_missing() {
         by_reference.value = None;
         by_reference.row = ParkedRow::parse(reference::to_json(&reference).to_string());
         store.park(&database.client, &[by_reference]).await.unwrap();
-        parked::wish(&database.client, std::slice::from_ref(&database.slot), "retry", &[], true).await.unwrap();
-        let work = parked::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
+        parking::messages::wish(&database.client, std::slice::from_ref(&database.slot), "retry", &[], true)
+            .await
+            .unwrap();
+        let work = parking::messages::RequestWatch::default().resolved(&database.client, &store).await.unwrap();
         assert_eq!(work.len(), 1, "referenced values are read one at a time");
         let done = RetryBatchResults { done: vec![work[0].id], ..RetryBatchResults::default() };
         store.settle(&database.client, &done, None).await.unwrap();
@@ -242,7 +249,7 @@ async fn a_row_that_was_parked_unmapped_moves_to_its_assigned_queue() {
 async fn parked_messages_are_searched_only_after_a_change() {
     let database = TestDatabase::new("watch").await;
     let (store, client) = (store(&database).await, &database.client);
-    let mut watch = parked::RequestWatch::default();
+    let mut watch = parking::messages::RequestWatch::default();
     store.park(client, &[parked_message(100, 1, "a", true)]).await.unwrap();
     assert!(watch.resolved(client, &store).await.unwrap().is_empty());
 
@@ -260,7 +267,7 @@ async fn parked_messages_are_searched_only_after_a_change() {
 async fn a_message_that_joins_an_emptied_queue_is_found() {
     let database = TestDatabase::new("emptied").await;
     let (store, client) = (store(&database).await, &database.client);
-    let mut watch = parked::RequestWatch::default();
+    let mut watch = parking::messages::RequestWatch::default();
     assert!(watch.resolved(client, &store).await.unwrap().is_empty());
     let messages = [parked_message(100, 1, "a", false)];
     watch.on_parking(&messages);
@@ -274,7 +281,7 @@ async fn later_batches_of_a_queue_wait_behind_a_message_that_is_parked_meanwhile
     let (store, client) = (store(&database).await, &database.client);
     let queue = |key| Vec::from_iter((1..=600).map(|ordinal| parked_message(100, ordinal, key, false)));
     for (key, left) in [("open", 100), ("rejected", 0), ("preceded", 0), ("updated", 0)] {
-        let mut watch = parked::RequestWatch::default();
+        let mut watch = parking::messages::RequestWatch::default();
         store.park(client, &queue(key)).await.unwrap();
         let done = Vec::from_iter(watch.resolved(client, &store).await.unwrap().iter().map(|message| message.id));
         let next = done[499] + 1;
@@ -287,7 +294,9 @@ async fn later_batches_of_a_queue_wait_behind_a_message_that_is_parked_meanwhile
                 store.park(client, &earlier).await.unwrap();
             }
             "updated" => {
-                _ = parked::wish(client, std::slice::from_ref(&store.slot), "parked", &[next], false).await.unwrap()
+                _ = parking::messages::wish(client, std::slice::from_ref(&store.slot), "parked", &[next], false)
+                    .await
+                    .unwrap()
             }
             _ => {}
         }
@@ -313,23 +322,24 @@ async fn requests_are_found_behind_more_messages_than_one_search_examines() {
         store.slot, store.system_identifier
     );
     client.batch_execute(&insert).await.unwrap();
-    let ordinals =
-        |batch: &[parked::ActionableMessage]| Vec::from_iter(batch.iter().map(|found| found.position.ordinal));
+    let ordinals = |batch: &[parking::messages::ActionableMessage]| {
+        Vec::from_iter(batch.iter().map(|found| found.position.ordinal))
+    };
 
     // The messages of an awaited topic do not count, and only those that are to be discarded are found.
     client.batch_execute("UPDATE walpost.parked_messages SET state = 'discard' WHERE ordinal = 20050").await.unwrap();
-    let mut watch = parked::RequestWatch::default();
+    let mut watch = parking::messages::RequestWatch::default();
     watch.skip(&["first".to_owned()]);
     assert_eq!(ordinals(&watch.resolved(client, &store).await.unwrap()), [20050, 20101, 20102, 20103]);
 
     // Undecided messages do not hide the requests behind them.
     let set_state = |state| format!("UPDATE walpost.parked_messages SET state = '{state}' WHERE topic = 'first'");
     client.batch_execute(&set_state("parked")).await.unwrap();
-    let mut watch = parked::RequestWatch::default();
+    let mut watch = parking::messages::RequestWatch::default();
     assert_eq!(ordinals(&watch.resolved(client, &store).await.unwrap()), [20101, 20102, 20103]);
 
     client.batch_execute(&set_state("retry")).await.unwrap();
-    let mut watch = parked::RequestWatch::default();
+    let mut watch = parking::messages::RequestWatch::default();
     let mut found = Vec::new();
     while let batch = watch.resolved(client, &store).await.unwrap()
         && !batch.is_empty()

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use walpost::store::receipts::ReceiptOutcome;
-use walpost::table::cleanup::{Cleaner, CleanupMode};
-use walpost::table::receipts::ReceiptScan;
+use walpost::database::state::receipts::ReceiptOutcome;
+use walpost::features::cleanup::by_receipts::ReceiptScan;
+use walpost::features::cleanup::cleaner::Cleaner;
+use walpost::features::evidence::mode::CleanupMode;
 
 use super::database::*;
 use super::outbox::*;

@@ -4,17 +4,17 @@ use super::database::*;
 use std::sync::Arc;
 use walpost::postgres::QueryError;
 
-use walpost::catalog::slot;
+use walpost::database::catalog::slot;
+use walpost::database::rows::reader::TableReader;
+use walpost::database::rows::selection::{self, RecoveredCheckpoint, RowSelection};
+use walpost::database::state::checkpoint::{self, HoldingCommand, LastHolderState};
 use walpost::pgoutput::{Column, Relation};
 use walpost::postgres::Connector;
-use walpost::store::checkpoint::{self, HoldingCommand, LastHolderState};
-use walpost::table::reader::TableReader;
-use walpost::table::recovery::{self, RecoveredCheckpoint, RowSelection};
 use walpost::units::Lsn;
 
 fn recovered<'a>(
     checkpoint: &'a checkpoint::Checkpoint,
-    identity: &'a walpost::catalog::DatabaseIdentity,
+    identity: &'a walpost::database::catalog::DatabaseIdentity,
     at: Lsn,
 ) -> RecoveredCheckpoint<'a> {
     RecoveredCheckpoint {
@@ -35,7 +35,7 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
     database.set_up().await;
     let writer = database.begin().await;
     let before = database.record().await;
-    assert!(recovery::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
+    assert!(selection::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
     let checkpoint = database.record().await;
     assert_eq!((checkpoint.state, checkpoint.was_set_by(HoldingCommand::Recover)), (LastHolderState::Recovering, true));
     assert_eq!(
@@ -52,9 +52,9 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
 
     // The recovery cannot finish with a position other than that of the new slot.
     let at = database.slot_at().await.unwrap();
-    let elsewhere = recovery::finish(&database.client, recovered(&before, &identity, Lsn(at.0 + 8))).await.unwrap();
+    let elsewhere = selection::finish(&database.client, recovered(&before, &identity, Lsn(at.0 + 8))).await.unwrap();
     assert_eq!(elsewhere, None);
-    let begun = recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap().unwrap();
+    let begun = selection::finish(&database.client, recovered(&before, &identity, at)).await.unwrap().unwrap();
     assert!(begun.epoch > before.epoch);
     let checkpoint = database.record().await;
     assert_eq!(
@@ -67,14 +67,14 @@ async fn a_recovery_keeps_the_horizon_until_it_ends_and_then_begins_an_epoch() {
         database.one("SELECT catalog_xmin::text FROM pg_replication_slots WHERE slot_name = current_database()");
     assert_eq!(checkpoint.horizon, Some(catalog_xmin.await.parse().unwrap()));
     // The recovery cannot finish twice.
-    assert_eq!(recovery::finish(&database.client, recovered(&before, &identity, at)).await.unwrap(), None);
+    assert_eq!(selection::finish(&database.client, recovered(&before, &identity, at)).await.unwrap(), None);
 
     // A recovery cannot begin if the checkpoint has changed since it was read.
-    assert!(!recovery::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
+    assert!(!selection::begin(&database.client, &before, HoldingCommand::Recover).await.unwrap());
     let now = database.record().await;
-    assert!(recovery::begin(&database.client, &now, HoldingCommand::Recover).await.unwrap());
-    assert!(recovery::give_up(&database.client, &database.slot).await.unwrap());
-    assert!(!recovery::give_up(&database.client, &database.slot).await.unwrap());
+    assert!(selection::begin(&database.client, &now, HoldingCommand::Recover).await.unwrap());
+    assert!(selection::give_up(&database.client, &database.slot).await.unwrap());
+    assert!(!selection::give_up(&database.client, &database.slot).await.unwrap());
     assert_eq!(database.record().await.state, LastHolderState::SignedOff);
     database.clean_up().await;
 }
@@ -85,10 +85,10 @@ async fn the_recovery_lock_is_exclusive_and_names_its_holder() {
     let mut config = database.config.clone();
     config.application_name("the-first");
     let first = connect(&config).await;
-    assert_eq!(recovery::lock(&first, "s").await.unwrap(), None);
-    let holder = recovery::lock(&database.client, "s").await.unwrap().expect("the lock is held");
+    assert_eq!(selection::lock(&first, "s").await.unwrap(), None);
+    let holder = selection::lock(&database.client, "s").await.unwrap().expect("the lock is held");
     assert!(holder.contains("the-first"), "{holder}");
-    assert_eq!(recovery::lock(&database.client, "another").await.unwrap(), None);
+    assert_eq!(selection::lock(&database.client, "another").await.unwrap(), None);
 }
 
 #[tokio::test]
@@ -103,13 +103,13 @@ async fn recovery_describes_columns_as_the_stream_does() {
         )
         .await;
     let oid: u32 = database.client.query_one("SELECT 't'::regclass::oid", &[]).await.unwrap().get(0);
-    let columns = recovery::columns(&database.client, oid).await.unwrap();
+    let columns = selection::columns(&database.client, oid).await.unwrap();
     let told: Vec<_> = columns.iter().map(|c| (c.name.as_str(), c.type_oid, c.sequence)).collect();
     assert_eq!(
         told,
         [("a", 20, true), ("b", 23, true), ("c", 20, false), ("d", 17, false), ("e", 25, false), ("f", 23, false)]
     );
-    let stored = columns.iter().filter(|c| c.generated == walpost::catalog::GeneratedKind::Stored).count();
+    let stored = columns.iter().filter(|c| c.generated == walpost::database::catalog::GeneratedKind::Stored).count();
     assert_eq!(stored, 1);
 }
 
@@ -132,10 +132,10 @@ async fn a_rewritten_partition_is_detected_and_a_new_partition_is_ignored() {
         ("TRUNCATE t2", true),
         ("ALTER TABLE t DETACH PARTITION t2", true),
     ] {
-        let before = recovery::storage(&database.client, oid).await.unwrap();
+        let before = selection::storage(&database.client, oid).await.unwrap();
         connect(&database.config).await.batch_execute(statement).await.unwrap();
-        let after = recovery::storage(&database.client, oid).await.unwrap();
-        assert_eq!(recovery::rewritten(&before, &after), is_seen, "{statement}");
+        let after = selection::storage(&database.client, oid).await.unwrap();
+        assert_eq!(selection::rewritten(&before, &after), is_seen, "{statement}");
     }
 }
 
@@ -145,7 +145,7 @@ async fn a_reader_sees_only_rows_committed_before_it_created_the_slot() {
     let database = TestDatabase::new("snapshot").await;
     database.set_up().await;
     database.insert().await;
-    let horizon = recovery::next_transaction(&database.client).await.unwrap();
+    let horizon = selection::next_transaction(&database.client).await.unwrap();
     slot::drop(&database.client, &database.slot).await.unwrap();
     // One row is inserted in a subtransaction and then frozen. Another row is rolled back.
     let row = |event: &str| {
@@ -174,7 +174,7 @@ async fn a_reader_sees_only_rows_committed_before_it_created_the_slot() {
         name: table.name.clone(),
         columns: columns.to_vec(),
     });
-    let at_risk = recovery::written_since(horizon);
+    let at_risk = selection::written_since(horizon);
     let selection = RowSelection {
         table: &table,
         columns: &relation.columns,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use walpost::store::receipts::UnsentReason;
-use walpost::table::cleanup::CleanupMode;
-use walpost::table::criteria::{RowCriteria, RowIds};
-use walpost::table::replay::{self, Doubt, KeyChecks, KeyRules, RowsToReplay};
-use walpost::table::scans::ScanKind;
+use walpost::database::rows::criteria::{RowCriteria, RowIds};
+use walpost::database::rows::scans::ScanKind;
+use walpost::database::state::receipts::UnsentReason;
+use walpost::features::evidence::mode::CleanupMode;
+use walpost::features::replay::{self, Doubt, KeyChecks, KeyRules, RowsToReplay};
 
 use super::outbox::*;
 

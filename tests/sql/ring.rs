@@ -1,8 +1,8 @@
 //! Tests when a ring of partitions turns, and which of its partitions are emptied. The age is one hour.
 
 use serde_json::{Value, json};
-use walpost::catalog::slot;
 use walpost::commands::setup::{OptionalObject, PartitionBy, SetupArgs};
+use walpost::database::catalog::slot;
 
 use super::database::*;
 use super::outbox::*;

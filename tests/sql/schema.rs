@@ -1,7 +1,7 @@
 //! The check of the format of the schema `walpost`, and of the privileges on it.
 
 use walpost::commands::setup::SetupArgs;
-use walpost::stored_state::Schema;
+use walpost::database::encoding::Schema;
 
 use crate::database::{TestDatabase, create_table};
 

@@ -1,12 +1,11 @@
 //! Tests `setup` on a new and an existing installation, with a lost or moved slot, with a changed publication, with
 //! `--adopt` and `--print`, and without privileges.
 
-use walpost::catalog;
-use walpost::catalog::slot;
 use walpost::commands::setup::{OptionalObject, PartitionBy, Setup, SetupArgs};
 use walpost::config::{Outbox, Preset};
+use walpost::database::catalog::{self, slot};
+use walpost::database::state::checkpoint::{self, CheckpointOutcome, LastHolderState};
 use walpost::failure::FailureKind;
-use walpost::store::checkpoint::{self, CheckpointOutcome, LastHolderState};
 
 use super::database::*;
 

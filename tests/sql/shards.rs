@@ -1,14 +1,13 @@
 //! Tests shards on a real server. Each row passes the filter of exactly one shard, in either the old or the new shard
 //! layout.
 
-use walpost::catalog::slot;
-use walpost::catalog::{self, COLUMN_LISTS, ColumnFacts};
 use walpost::commands::setup::SetupArgs;
+use walpost::database::catalog::{self, COLUMN_LISTS, ColumnFacts, slot};
+use walpost::database::rows::selection;
+use walpost::database::state::shard_layout::{self, ShardRelayNextStep, ShardSlot, ShardState};
+use walpost::database::state::shards::{Shard, ShardingRequestError, reopened};
 use walpost::failure::FailureKind;
 use walpost::names::quote_ident;
-use walpost::store::shard_layout::{self, ShardRelayNextStep, ShardSlot, ShardState};
-use walpost::store::shards::{Shard, ShardingRequestError, reopened};
-use walpost::table::recovery;
 use walpost::units::Lsn;
 
 use super::database::*;
@@ -193,7 +192,7 @@ async fn each_row_passes_one_shard_layout_and_the_next_layout_waits_for_the_form
     assert!(error.kind() == FailureKind::Temporary && error.to_string().contains("is not finished"), "{error:?}");
     // These are the steps that a relay takes after it has sent all rows of the closing slot.
     slot::drop(&database.client, &database.slot).await.unwrap();
-    walpost::store::checkpoint::end(&database.client, &database.slot).await.unwrap();
+    walpost::database::state::checkpoint::end(&database.client, &database.slot).await.unwrap();
     assert!(shard_layout::closed(&database.client, &database.slot).await.unwrap());
     let said = database.setup(divide(2)).await;
     assert!(said.contains("publication walpost: dropped") && said.contains("already has 2 shards"), "{said}");
@@ -265,7 +264,7 @@ async fn setup_removes_an_old_shard_layout_but_not_during_resharding() {
         return;
     }
     database.setup(create_table()).await;
-    walpost::store::steps::make_shards_table(&database.client).await.unwrap();
+    walpost::database::state::steps::make_shards_table(&database.client).await.unwrap();
     let left = format!("{}_1_0", database.slot);
     let shard = ShardSlot {
         slot: left.clone(),
@@ -279,12 +278,12 @@ async fn setup_removes_an_old_shard_layout_but_not_during_resharding() {
     shard_layout::prepare(&database.client, &database.slot, &shard).await.unwrap();
     slot::create(&database.client, database.version, &left, WITHIN).await.unwrap();
     let resharding = connect(&database.config).await;
-    assert_eq!(recovery::lock(&resharding, &database.slot).await.unwrap(), None);
+    assert_eq!(selection::lock(&resharding, &database.slot).await.unwrap(), None);
     database.setup(SetupArgs::default()).await;
     assert!(slot::facts(&database.client, &left).await.unwrap().is_some(), "setup dropped a slot during resharding");
-    recovery::unlock(&resharding, &database.slot).await.unwrap();
+    selection::unlock(&resharding, &database.slot).await.unwrap();
     database.setup(SetupArgs::default()).await;
     assert!(slot::facts(&database.client, &left).await.unwrap().is_none(), "the leftover slot still retains WAL");
-    assert_eq!(recovery::lock(&resharding, &database.slot).await.unwrap(), None, "setup has kept the lock");
+    assert_eq!(selection::lock(&resharding, &database.slot).await.unwrap(), None, "setup has kept the lock");
     database.clean_up().await;
 }

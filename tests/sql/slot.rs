@@ -3,7 +3,7 @@
 use super::database::*;
 use std::time::Duration;
 
-use walpost::catalog::slot;
+use walpost::database::catalog::slot;
 
 #[tokio::test]
 async fn blocked_slot_creation_times_out_names_the_blocker_and_leaves_no_slot() {

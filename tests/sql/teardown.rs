@@ -3,13 +3,13 @@
 use super::database::*;
 use std::time::Instant;
 
-use walpost::catalog::slot;
 use walpost::commands::setup::SetupArgs;
+use walpost::database::catalog::slot;
+use walpost::database::slot_admin::SlotInUseError;
+use walpost::database::state::checkpoint;
 use walpost::failure::FailureKind;
-use walpost::operations::slot_admin::SlotInUseError;
 use walpost::postgres::Connector;
 use walpost::postgres::replication::connection::Connection;
-use walpost::store::checkpoint;
 use walpost::units::Lsn;
 
 #[tokio::test]

@@ -1,16 +1,21 @@
-//! Checks that a module imports only from lower layers, so that top-level modules form no cycle. The Postgres and Kafka
-//! modules must not import each other.
+//! Checks that a module imports only from lower layers, so that the layers form no cycle, and that the core knows
+//! neither a feature nor SQL. The Postgres and Kafka modules must not import each other.
 
 use crate::{RepositoryFile, assert_no_violations, code_lines, files, production_code, words};
 
-/// Top-level modules, lowest first.
+/// The layers, lowest first. A module belongs to the last layer whose path it begins with.
 const LAYERS: &str = "injected_bug diagnosis units printable files subprocess sql names config token pgoutput message \
-                      postgres stored_state catalog store table kafka status failure relay operations recovery cleanup \
-                      commands allocator main lib";
+                      postgres kafka status failure background shutdown connect \
+                      database database::encoding database::catalog database::state database::rows database::slot_admin \
+                      parking stream \
+                      features features::evidence features::republish features::shards features::scheduled \
+                      features::phantoms features::joining features::replay features::predecessor features::cleanup \
+                      features::recovery \
+                      relay commands allocator main lib";
 
 /// Crates that may be named only under these paths.
 const DRIVERS: &[(&str, &[&str])] = &[
-    ("tokio_postgres", &["src/postgres", "src/catalog", "src/store", "src/table"]),
+    ("tokio_postgres", &["src/postgres", "src/database", "src/parking", "src/features"]),
     ("postgres_protocol", &["src/postgres"]),
     ("tokio_openssl", &["src/postgres", "src/status", "src/kafka/direct"]),
     ("clap", &["src/commands"]),
@@ -21,10 +26,11 @@ const DRIVERS: &[(&str, &[&str])] = &[
 /// A module, and lower modules that it must not import.
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("postgres", &["message"]),
-    ("kafka", &["pgoutput", "message::outbox", "postgres", "stored_state", "catalog", "store", "table"]),
-    ("status", &["pgoutput", "postgres", "stored_state", "catalog", "store", "table", "kafka"]),
+    ("kafka", &["pgoutput", "message::outbox", "postgres"]),
+    ("status", &["pgoutput", "postgres", "kafka"]),
     ("message::outbox", &["message::router"]),
-    ("relay::ack", &["pgoutput", "message", "postgres", "status"]),
+    ("stream", &["database::rows", "database::slot_admin"]),
+    ("stream::ack", &["pgoutput", "message", "postgres", "status"]),
 ];
 
 #[test]
@@ -42,6 +48,19 @@ fn imports_point_down() {
         }
     }
     assert_no_violations("imports point down (docs/architecture.md):", violations);
+}
+
+/// The loop must never wait for a statement, so it cannot even name a connection.
+#[test]
+fn the_stream_contains_no_sql() {
+    const SIGNS_OF_SQL: [&str; 6] = ["Client", "SqlSession", "Transaction", "Connector", "query", "statement"];
+    let mut violations = Vec::new();
+    for file in files(&["src/stream"], &[".rs"]) {
+        let code = production_code(&file);
+        let found = SIGNS_OF_SQL.iter().filter(|sign| words(&code).any(|word| word == **sign));
+        violations.extend(found.map(|sign| format!("{}: {sign}", file.path)));
+    }
+    assert_no_violations("the stream reaches a database only through its control connection:", violations);
 }
 
 #[test]
@@ -92,7 +111,8 @@ fn module(path: &str) -> String {
 }
 
 fn layer(module: &str) -> Option<usize> {
-    LAYERS.split_whitespace().position(|layer| module.split("::").next() == Some(layer))
+    let contains_module = |layer: &&str| module == *layer || module.starts_with(&format!("{layer}::"));
+    Vec::from_iter(LAYERS.split_whitespace()).iter().rposition(contains_module)
 }
 
 /// Returns the paths into this crate that the file uses. Test code is excluded, because it may import anything.
@@ -167,6 +187,8 @@ fn the_check_detects_known_violations() {
     assert_eq!(seen("// crate::kafka\nlet x = \"crate::kafka\";"), Vec::<String>::new());
     assert_eq!(seen("#[cfg(test)]\nmod a;\nuse crate::b;\n#[cfg(test)]\nmod tests {\nuse crate::c;"), ["b"]);
     assert!(layer("pgoutput::decoder") < layer("postgres::replication"));
+    assert!(layer("stream::session") < layer("features::evidence::unsent"));
+    assert!(layer("features::evidence::unsent") < layer("features::cleanup"));
     assert_eq!(layer("relays"), None);
     assert!(words("use rdkafka::x; librdkafka").any(|word| word == "rdkafka"));
 }

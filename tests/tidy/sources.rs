@@ -83,7 +83,7 @@ fn tests_wait_for_a_state_never_for_a_time() {
 /// The exit handlers of the C library free memory that other threads still use.
 #[test]
 fn the_process_exits_only_through_leave() {
-    const LEAVES: &str = "src/relay/shutdown.rs";
+    const LEAVES: &str = "src/shutdown.rs";
     let mut violations = Vec::new();
     for file in files(&["src"], &[".rs"]).into_iter().filter(|file| file.path != LEAVES) {
         for (number, code) in code_lines(&file.text) {

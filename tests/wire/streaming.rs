@@ -1,6 +1,6 @@
 //! Protocol version 2 against a real server: the decoder yields the same events as with version 1, or refuses.
 
-use walpost::catalog::subtransactions;
+use walpost::database::catalog::subtransactions;
 use walpost::pgoutput::SourceEvent;
 use walpost::pgoutput::decoder::{DecodeError, Decoded, Decoder, StreamedTransactionEnd, StreamingQuestion};
 use walpost::pgoutput::streamed::StreamingFallbackReason;

@@ -7,11 +7,11 @@ use crate::commands::console::LineEditor;
 use crate::commands::setup::{Setup, SetupArgs};
 use crate::commands::teardown::TeardownArgs;
 use crate::config::{OnPoison, Outbox, Preset, Settings, TopicsCreate};
+use crate::database::slot_admin::SlotInUseError;
 use crate::failure::{Failure, Fallible};
 use crate::kafka::admin::client::AdminClient;
 use crate::kafka::properties;
 use crate::names::quote_ident;
-use crate::operations::slot_admin::SlotInUseError;
 use crate::postgres::{Client, Connector, query};
 
 /// The replication factor of the temporary topic, if the cluster has that many brokers.

@@ -3,10 +3,10 @@
 use super::CheckResult;
 use crate::config::Table;
 use crate::diagnosis::ErrorChainText as _;
-use crate::operations::outbox;
+use crate::features::cleanup::cleaner;
+use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::{SqlSession, grants_command};
 use crate::status::client::{TIMEOUT, request_status};
-use crate::table::cleanup::CleanupMode;
 
 const NAME: &str = "after_publish";
 
@@ -36,7 +36,7 @@ pub(super) async fn check(session: &SqlSession, table: &Table) -> Option<CheckRe
 async fn check_modes(session: &SqlSession, table: &Table, modes: &[CleanupMode]) -> Result<String, String> {
     let mut table_name = String::new();
     for mode in modes {
-        let cleaner = outbox::cleaner(session, table, *mode).await.map_err(|error| error.to_string())?;
+        let cleaner = cleaner::of_table(session, table, *mode).await.map_err(|error| error.to_string())?;
         table_name = cleaner.outbox.table.sql();
         if !cleaner.is_permitted(session).await.map_err(|error| error.text())? {
             return Err(format!("the role lacks the privilege to {} {table_name}", mode.verb()));

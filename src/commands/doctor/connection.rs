@@ -2,8 +2,8 @@
 //! encryption.
 
 use super::CheckResult;
-use crate::catalog::DatabaseIdentity;
-use crate::catalog::server::SessionEncryption;
+use crate::database::catalog::DatabaseIdentity;
+use crate::database::catalog::server::SessionEncryption;
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::connection::{Connection, SystemIdentity};
 use crate::postgres::{ConnectError, Connector, ErrorKind};

@@ -1,10 +1,10 @@
 //! Checks that no role can get around the outbox's privileges or row security, to read events or to publish them.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::Inspection;
-use crate::catalog::exposure::{self, Grants};
-use crate::catalog::scheduled::ScheduledTable;
 use crate::config::Outbox;
+use crate::database::catalog::Inspection;
+use crate::database::catalog::exposure::{self, Grants};
+use crate::database::catalog::scheduled::ScheduledTable;
 use crate::postgres::{Client, QueryError, query};
 
 const NAME: &str = "table.exposure";

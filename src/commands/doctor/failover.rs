@@ -4,20 +4,22 @@
 use super::hosts::{self, Host, OtherHosts};
 use super::promotion::{self, Primary, SlotCopy};
 use super::{CheckResult, CheckSeverity, standby};
-use crate::catalog::history::auto_recovery::{self, RecoveryNote};
-use crate::catalog::history::timelines;
-use crate::catalog::provider::Provider;
-use crate::catalog::server::{PhysicalReplica, ServerFacts};
-use crate::catalog::slot::FAILOVER_SLOTS;
-use crate::catalog::{self, Inspection};
 use crate::config::{AutoRecover, Outbox, Settings};
+use crate::database::catalog::history::timelines;
+use crate::database::catalog::provider::Provider;
+use crate::database::catalog::server::{PhysicalReplica, ServerFacts};
+use crate::database::catalog::slot::FAILOVER_SLOTS;
+use crate::database::catalog::{self, Inspection};
+use crate::database::encoding::Schema;
+use crate::database::rows::order;
+use crate::database::state::notes;
+use crate::database::state::recovery_note::RecoveryNote;
 use crate::diagnosis::Diagnosis;
+use crate::features::evidence::inserted_by;
+use crate::features::recovery::{auto_recovery, automatic};
 use crate::message::outbox::Field;
+use crate::parking::gaps;
 use crate::postgres::{Connector, QueryError, SqlSession};
-use crate::recovery::automatic;
-use crate::store::{gaps, notes};
-use crate::stored_state::Schema;
-use crate::table::{inserted_by, order};
 use crate::units::Lsn;
 
 const ORDER: &str = "slot.recovery_order";
@@ -107,7 +109,7 @@ async fn recovery_of_tables(input: &FailoverInput<'_>) -> Result<Vec<CheckResult
     let mut scans = Vec::new();
     for inspected in catalog::inspect_tables(session, input.inspection.version, input.outbox.sample_tables()).await? {
         let Ok(mapping) = catalog::columns::mapping(&inspected.table, &inspected.facts) else { continue };
-        let columns = crate::table::recovery::columns(session, inspected.facts.oid).await?;
+        let columns = crate::database::rows::selection::columns(session, inspected.facts.oid).await?;
         let order = order::of_new_rows(session, &inspected.table, &inspected.facts, &mapping, &columns, None).await?;
         if mapping.found(Field::AggregateId).is_some() {
             unknown_order = unknown_order.or(order.warning);
@@ -248,7 +250,7 @@ fn patroni(settings: &Settings, server: &ServerFacts) -> Option<CheckResult> {
 mod tests {
     use super::super::standby::tests::{server, standby};
     use super::*;
-    use crate::catalog::slot::SlotFacts;
+    use crate::database::catalog::slot::SlotFacts;
 
     #[test]
     fn a_slot_without_failover_causes_a_warning_if_standbys_exist() {

@@ -3,12 +3,12 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::config::Settings;
+use crate::connect;
+use crate::database::state::definition;
+use crate::database::state::first_start::unstarted_slots;
+use crate::database::state::other_outboxes::{Intent, OtherOutboxes};
 use crate::failure::Fallible;
-use crate::operations::connect;
 use crate::relay::first_start::{self, Verdict};
-use crate::store::definition;
-use crate::store::first_start::unstarted_slots;
-use crate::store::other_outboxes::{Intent, OtherOutboxes};
 
 const OTHER_SLOT: &str = "slot.other";
 const ROWS: &str = "table.backlog";

@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::CheckResult;
-use crate::catalog::server::{self, MemberFacts, ServerFacts};
-use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, DatabaseIdentity};
+use crate::database::catalog::server::{self, MemberFacts, ServerFacts};
+use crate::database::catalog::slot::{self, SlotFacts};
+use crate::database::catalog::{self, DatabaseIdentity};
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::address::SessionAttrs;
 use crate::postgres::{Connector, QueryError, SqlSession};

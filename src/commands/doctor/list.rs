@@ -1,13 +1,13 @@
 //! Checks the tables of a list that are missing, dropped, or waiting to join.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::{self, InspectedTable, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
-use crate::operations::connect;
+use crate::connect;
+use crate::database::catalog::{self, InspectedTable, columns};
+use crate::database::state::{definition, table_list};
+use crate::features::joining::joiner::JoinAttempts;
+use crate::features::joining::{self, JoinError};
 use crate::postgres::{QueryError, SqlSession};
-use crate::relay::joiner::JoinAttempts;
-use crate::store::{definition, table_list};
-use crate::table::joining::{self, JoinError};
 use crate::units::counted;
 
 /// Returns one table of each entry, apart from the table that is checked together with the slot.

@@ -1,12 +1,12 @@
 //! Checks what walpost does to the other users of the database.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::{Inspection, neighbors};
 use crate::config::{Outbox, Table};
-use crate::operations::outbox;
+use crate::database::catalog::{Inspection, neighbors};
+use crate::features::cleanup::partitions::days;
+use crate::features::evidence::mode::CleanupMode;
+use crate::features::evidence::outbox;
 use crate::postgres::{QueryError, SqlSession};
-use crate::table::cleanup::CleanupMode;
-use crate::table::days;
 
 pub(super) async fn checks(
     session: &SqlSession,

@@ -1,19 +1,18 @@
 //! Reports the parked messages of a slot, and whether later events wait for them.
 
 use super::CheckResult;
+use crate::parking::overview;
 use crate::postgres::Client;
-use crate::store::parked_overview;
 
 const TOPICS_NAMED_MAX: usize = 5;
 
 pub(super) async fn check(client: &Client, slot: &str, messages: u64) -> CheckResult {
     let slots = [slot.to_owned()];
     let mut saw = format!("parked messages: {messages}");
-    for topic in parked_overview::awaited_topics(client, &slots).await.unwrap_or_default().iter().take(TOPICS_NAMED_MAX)
-    {
+    for topic in overview::awaited_topics(client, &slots).await.unwrap_or_default().iter().take(TOPICS_NAMED_MAX) {
         saw += &format!("; waiting for the topic {}: {}", topic.name, topic.messages);
     }
-    let consequence = match parked_overview::without_queue(client, &slots).await.unwrap_or_default() {
+    let consequence = match overview::without_queue(client, &slots).await.unwrap_or_default() {
         0 => "later messages with the same topic and key are queued behind them".to_owned(),
         overtaken if overtaken >= messages => {
             "later events overtake them, because they lack a valid topic or key".to_owned()

@@ -1,12 +1,12 @@
 //! Checks that the partitions of a table last, and that the relay's role can maintain those that are walpost's.
 
 use super::{CheckResult, CheckSeverity, ring};
-use crate::catalog::TableFacts;
-use crate::catalog::setup_plan::day_routines::DayFunction;
 use crate::config::{Outbox, Table};
+use crate::database::catalog::TableFacts;
+use crate::database::catalog::setup_plan::day_routines::DayFunction;
+use crate::features::cleanup::partitions;
+use crate::features::cleanup::partitions::days::{self, PartitionAccess, PartitionSupply, Supplier};
 use crate::postgres::{QueryError, SqlSession, grants_command_for};
-use crate::table::days::{self, PartitionAccess, PartitionSupply, Supplier};
-use crate::table::partitions;
 
 const NAME: &str = "table.partitions";
 const WHY: &str = "the application's transactions fail if the outbox has no partition for their rows";

@@ -3,10 +3,10 @@
 use super::CheckResult;
 use super::report::CheckedObject;
 use crate::config::{OnMovedKeys, Settings};
+use crate::connect;
+use crate::database::state::definition;
+use crate::features::predecessor::continuity::{self, MismatchSeverity, TopicFinding, compare};
 use crate::kafka::reading::sample::TopicSample;
-use crate::operations::connect;
-use crate::relay::continuity::{self, MismatchSeverity, TopicFinding, compare};
-use crate::store::definition;
 
 const WHY: &str = "consumers may notice that the producer has changed";
 

@@ -1,10 +1,9 @@
 //! Predicts what the relay would do if a standby were promoted now, from that standby's own settings and slots.
 
-use super::CheckResult;
 use super::hosts::Host;
-use super::standby;
-use crate::catalog::server::ServerFacts;
-use crate::catalog::slot::SlotFacts;
+use super::{CheckResult, standby};
+use crate::database::catalog::server::ServerFacts;
+use crate::database::catalog::slot::SlotFacts;
 use crate::names::quote_literal;
 use crate::units::{Lsn, human_bytes};
 

@@ -2,14 +2,13 @@
 //! effects.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::RelationName;
-use crate::catalog::row_filter::unrequested;
-use crate::catalog::setup_plan::altered_by_hand;
-use crate::catalog::{PublicationFacts, RelationKind, TableFacts};
+use crate::database::catalog::row_filter::unrequested;
+use crate::database::catalog::setup_plan::altered_by_hand;
+use crate::database::catalog::{PublicationFacts, RelationKind, RelationName, TableFacts};
+use crate::database::state::shards::reopened;
+use crate::database::state::table_list::some_of;
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_ident;
-use crate::store::shards::reopened;
-use crate::store::table_list::some_of;
 use crate::units::counted;
 
 /// The facts that the publication checks need.

@@ -1,10 +1,10 @@
 //! Checks for an index on random UUIDs, which multiplies the WAL of an event.
 
 use super::CheckResult;
-use crate::catalog::message_ids::{IndexedUuid, TIME_ORDERED_UUID};
-use crate::catalog::setup_plan::lock_briefly;
-use crate::catalog::{TableFacts, columns};
 use crate::config::Table;
+use crate::database::catalog::message_ids::{IndexedUuid, TIME_ORDERED_UUID};
+use crate::database::catalog::setup_plan::lock_briefly;
+use crate::database::catalog::{TableFacts, columns};
 use crate::message::outbox::Field;
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError};

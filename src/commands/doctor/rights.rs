@@ -3,12 +3,12 @@
 
 use super::CheckResult;
 use super::connection::ReplicationResult;
-use crate::catalog::provider::Provider;
-use crate::catalog::server::RoleFacts;
+use crate::database::catalog::provider::Provider;
+use crate::database::catalog::server::RoleFacts;
+use crate::database::encoding::Schema;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::names::quote_ident;
 use crate::postgres::{ErrorKind, QueryError, grants_command_for};
-use crate::stored_state::Schema;
 
 pub(crate) fn checks(
     role: &RoleFacts,

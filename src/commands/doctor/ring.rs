@@ -1,13 +1,13 @@
 //! Shows each ring of partitions, and checks that it accepts inserts, turns and is emptied.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::{TableFacts, columns};
 use crate::config::{AfterPublish, Table};
+use crate::database::catalog::{TableFacts, columns};
 use crate::diagnosis::ErrorChainText as _;
+use crate::features::cleanup::partitions::days;
+use crate::features::cleanup::partitions::ring::Ring;
 use crate::names::quote_ident;
 use crate::postgres::{QueryError, SqlSession, grants_command_for};
-use crate::table::days;
-use crate::table::ring::Ring;
 
 const NAME: &str = "table.ring";
 const GROWS: &str = "published rows accumulate until they are deleted one by one, at twice the age";

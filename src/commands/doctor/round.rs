@@ -3,22 +3,23 @@
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
-use super::connection::ReplicationResult;
+use super::connection::{self, ReplicationResult};
 use super::scope::{self, Scope};
 use super::{
-    CheckResult, CheckSeverity, ServerCheckResults, Subject, after_publish, connection, failover, leader, list,
-    neighbors, partitions, publication, random_ids, rights, scheduled, server, slot, table, take_over,
+    CheckResult, CheckSeverity, ServerCheckResults, Subject, after_publish, failover, leader, list, neighbors,
+    partitions, publication, random_ids, rights, scheduled, server, slot, table, take_over,
 };
-use crate::catalog::columns::{self, ColumnsError};
-use crate::catalog::server::{PhysicalReplica, RoleFacts, ServerFacts};
-use crate::catalog::{self, Inspection};
 use crate::config::{Settings, StoredSettingsUse, Table};
+use crate::database::catalog::columns::{self, ColumnsError};
+use crate::database::catalog::server::{PhysicalReplica, RoleFacts, ServerFacts};
+use crate::database::catalog::{self, Inspection};
+use crate::database::encoding::Schema;
+use crate::database::state::{self, definition, pre_slot_rows};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::features::predecessor::debezium;
+use crate::features::predecessor::poller::{polled_rows, skipped_backfill, unmarked_rows};
+use crate::parking;
 use crate::postgres::{Connector, QueryError, SqlSession};
-use crate::relay::polled_rows;
-use crate::store::{self, definition, parked, pre_slot_rows};
-use crate::stored_state::Schema;
-use crate::table::polling_relay::{skipped_backfill, unmarked_rows};
 
 pub(super) async fn run(
     session: &SqlSession,
@@ -169,11 +170,11 @@ impl Round<'_> {
             return Ok(());
         }
         let shard_count = if self.scope.is_shard {
-            store::shard_layout::read(session, table.postgres.outbox_name()).await?.shard_count(&table.postgres.slot)
+            state::shard_layout::read(session, table.postgres.outbox_name()).await?.shard_count(&table.postgres.slot)
         } else {
             1
         };
-        let conflict = store::shards::conflict(table, shard_count);
+        let conflict = state::shards::conflict(table, shard_count);
         let as_relay = table.outbox.with_settings(|settings| {
             Arc::make_mut(&mut settings.record_settings).stored_use = StoredSettingsUse::Replace;
         });
@@ -206,7 +207,7 @@ impl Round<'_> {
         self.checks.extend(slot::checks(&history, self.server, &open_transactions));
         if self.inspection.checkpoint_error.is_none()
             && let Ok(hosts) = self.connector.hosts()
-            && let Some(problem) = store::hosts::possible_copy(self.session, history.slot_name, &hosts).await?
+            && let Some(problem) = state::hosts::possible_copy(self.session, history.slot_name, &hosts).await?
         {
             let why = "a relay with this connection string does not publish";
             self.checks.push(CheckResult::of(CheckSeverity::Fail, "slot.hosts", why, problem));
@@ -247,13 +248,13 @@ impl Round<'_> {
     async fn check_progress(&mut self) -> Result<(), QueryError> {
         let Round { session, table, inspection, .. } = *self;
         if inspection.checkpoint_error.is_none()
-            && let Some(found) = store::leader::read(session, &table.postgres.slot).await?
+            && let Some(found) = state::leader::read(session, &table.postgres.slot).await?
         {
             self.checks.push(leader::check(&found));
             self.checks.extend(leader::warnings(&found));
         }
         let system_identifier = &inspection.identity.system_identifier;
-        let take_over = store::take_over::read(session, table.postgres.outbox_name(), system_identifier).await?;
+        let take_over = debezium::take_over::read(session, table.postgres.outbox_name(), system_identifier).await?;
         self.checks.extend(take_over::checks(session, &take_over).await?);
         self.checks.extend(unpublished(session, table, inspection.table()).await);
         Ok(())
@@ -289,10 +290,10 @@ impl Round<'_> {
 async fn unpublished(session: &SqlSession, table: &Table, facts: Option<&catalog::TableFacts>) -> Vec<CheckResult> {
     let mut checks = Vec::new();
     let slot = &table.postgres.slot;
-    if let Ok(messages @ 1..) = parked::size(session, slot).await.map(|size| size.messages) {
+    if let Ok(messages @ 1..) = parking::messages::size(session, slot).await.map(|size| size.messages) {
         checks.push(super::parked::check(session, slot, messages).await);
     }
-    let former = parked::left_behind::all(session).await.unwrap_or_default();
+    let former = parking::messages::left_behind::all(session).await.unwrap_or_default();
     let former = former.iter().filter(|former| former.slot != *slot);
     let former: Vec<String> = former.map(|former| format!("{} in slot {}", former.messages, former.slot)).collect();
     if !former.is_empty() {

@@ -2,14 +2,14 @@
 
 use super::rows::SCHEDULE;
 use super::{CheckResult, CheckSeverity, exposure};
-use crate::catalog::scheduled::{self, ScheduledTable};
-use crate::catalog::{self, TableFacts};
 use crate::config::Table;
+use crate::database::catalog::scheduled::{self, ScheduledTable};
+use crate::database::catalog::{self, TableFacts};
 use crate::diagnosis::ErrorChainText as _;
+use crate::features::cleanup::partitions::days;
+use crate::features::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, REINSTALL, has_function};
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, grants_command_for};
-use crate::table::days;
-use crate::table::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, REINSTALL, has_function};
 use crate::units::counted;
 
 const WHY: &str = "a scheduled event is published only after it has moved into the outbox";

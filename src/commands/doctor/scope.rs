@@ -2,9 +2,9 @@
 //! I/O.
 
 use super::{CheckResult, CheckSeverity, Subject};
-use crate::catalog::Inspection;
-use crate::catalog::server::ServerFacts;
 use crate::config::Outbox;
+use crate::database::catalog::Inspection;
+use crate::database::catalog::server::ServerFacts;
 
 /// The facts that select the checks of one round.
 #[derive(Clone, Copy, Debug)]

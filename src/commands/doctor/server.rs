@@ -1,7 +1,7 @@
 //! Checks the server's version and settings, its capacity for another slot, and how it treats a slot that falls behind.
 
 use super::CheckResult;
-use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
+use crate::database::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::units::{human_bytes, human_estimate};
 
 /// A larger clock difference makes latencies and recorded times misleading.
@@ -330,7 +330,7 @@ fn clock(input: &ServerInput<'_>) -> CheckResult {
 mod tests {
     use super::super::CheckSeverity;
     use super::*;
-    use crate::catalog::server::{ServerSetting, SlotSummary};
+    use crate::database::catalog::server::{ServerSetting, SlotSummary};
 
     fn server() -> ServerFacts {
         let settings = [

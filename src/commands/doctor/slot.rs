@@ -2,10 +2,10 @@
 //! retains.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::checkpoint::LastHolderState;
-use crate::catalog::history::{ResumeFacts, ResumeVerdict, judge};
-use crate::catalog::server::ServerFacts;
-use crate::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
+use crate::database::catalog::checkpoint::LastHolderState;
+use crate::database::catalog::history::{ResumeFacts, ResumeVerdict, judge};
+use crate::database::catalog::server::ServerFacts;
+use crate::database::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
 use crate::units::{human_bytes, human_estimate};
 
 /// Retaining more WAL than this causes a warning, even if the server has a limit.

@@ -2,10 +2,10 @@
 //! correct after the servers have changed their roles.
 
 use super::CheckResult;
-use crate::catalog::provider::Provider;
-use crate::catalog::server::{PhysicalReplica, ServerFacts};
-use crate::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 use crate::config::WaitUntilVisible;
+use crate::database::catalog::provider::Provider;
+use crate::database::catalog::server::{PhysicalReplica, ServerFacts};
+use crate::database::catalog::slot::{FAILOVER_SLOTS, SlotFacts};
 use crate::names::quote_ident;
 
 pub(super) const ENABLE_FAILOVER: &str = "stop the relay, run `walpost setup --failover`, and start the relay again";

@@ -2,8 +2,8 @@
 
 use super::{CheckResult, CheckSeverity};
 use crate::config::Settings;
-use crate::operations::connect;
-use crate::store::definition;
+use crate::connect;
+use crate::database::state::definition;
 
 const NAME: &str = "settings.stored";
 

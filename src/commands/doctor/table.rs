@@ -1,14 +1,13 @@
 //! Checks that the outbox table exists, that its rows reach the WAL, and that its columns can be mapped.
 
 use super::{CheckResult, CheckSeverity};
-use crate::catalog::columns::{self, ColumnsError};
-use crate::catalog::server::RoleFacts;
-use crate::catalog::{TableFacts, TableProblem, row_moves};
 use crate::config::Table;
+use crate::database::catalog::columns::{self, ColumnsError};
+use crate::database::catalog::server::RoleFacts;
+use crate::database::catalog::{TableFacts, TableProblem, row_moves};
 use crate::diagnosis::ErrorChainText as _;
 use crate::message::outbox::Field;
-use crate::names::TablePattern;
-use crate::names::{TableName, quote_ident};
+use crate::names::{TableName, TablePattern, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::units::counted;
 
@@ -148,9 +147,8 @@ fn row_security(table: &TableFacts, role: &RoleFacts) -> Option<CheckResult> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::{GeneratedKind, Persistence, setup_plan};
-    use crate::catalog::{TableLookup, usable};
     use crate::config::Preset;
+    use crate::database::catalog::{GeneratedKind, Persistence, TableLookup, setup_plan, usable};
 
     fn role() -> RoleFacts {
         serde_json::from_str(

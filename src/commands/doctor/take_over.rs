@@ -1,8 +1,8 @@
 //! Checks that a takeover has finished, and that the replaced connectors have stayed stopped.
 
 use super::{CheckResult, CheckSeverity};
+use crate::features::predecessor::debezium::take_over::TakeOver;
 use crate::postgres::{Client, QueryError};
-use crate::store::take_over::TakeOver;
 
 pub(crate) async fn checks(client: &Client, take_over: &TakeOver) -> Result<Vec<CheckResult>, QueryError> {
     let why = "no relay can stream until the takeover has finished";

@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::records::Content;
 use crate::diagnosis::Diagnosis;
+use crate::features::evidence::find::TableRowFacts;
 use crate::message::outbox::QuotedBytes;
 use crate::names::shell_word;
-use crate::table::find::TableRowFacts;
 
 pub(super) const ASK_CONSUMERS: &str = "ask the topic's consumers whether they have received the message id";
 

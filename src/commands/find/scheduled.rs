@@ -5,14 +5,14 @@ use bytes::Bytes;
 use super::EVENTS_MAX;
 use super::database::Findings;
 use super::event::{Event, Fate};
-use crate::catalog::scheduled::{self, ScheduledTable};
-use crate::catalog::{InspectedTable, columns};
+use crate::database::catalog::scheduled::{self, ScheduledTable};
+use crate::database::catalog::{InspectedTable, columns};
+use crate::database::state::interval::integer_id;
 use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
+use crate::features::scheduled::ScheduledRowFacts;
 use crate::message::router::Router;
 use crate::postgres::Client;
-use crate::store::interval::integer_id;
-use crate::table::scheduled::ScheduledRowFacts;
 
 /// Scheduled events come last, and must not displace all others.
 const SCHEDULED_MAX: usize = EVENTS_MAX / 2;

@@ -18,14 +18,14 @@ use super::{EVENTS_MAX, FindArgs};
 use crate::commands::console::warn;
 use crate::commands::progress::counter;
 use crate::config::Settings;
+use crate::database::rows::criteria::RowIds;
 use crate::diagnosis::Diagnosis;
+use crate::features::phantoms::topic_pattern;
 use crate::kafka::reading::consumer::ConsumedRecord;
-use crate::kafka::reading::read_back::search::{Coverage, SearchRange, TopicSearch};
 use crate::kafka::reading::sample::SampleError;
+use crate::kafka::reading::search::{Coverage, SearchRange, TopicSearch};
 use crate::message::router::{partition, plain_key};
-use crate::relay::phantoms::topic_pattern;
 use crate::status::metrics::OTHER;
-use crate::table::criteria::RowIds;
 
 /// Without a terminal, the progress is printed at this interval.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);

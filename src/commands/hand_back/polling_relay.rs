@@ -1,18 +1,19 @@
 //! Decides how published rows are hidden from the polling relay, and notices if that relay was started too early.
 
-use crate::catalog::checkpoint::LastHolderState;
-use crate::catalog::{InspectedTable, columns, row_moves};
 use crate::commands::console::warn;
 use crate::config::{AfterPublish, Outbox, Table};
+use crate::database::catalog::checkpoint::LastHolderState;
+use crate::database::catalog::{InspectedTable, columns, row_moves};
+use crate::database::slot_admin::inspect;
+use crate::database::state::pre_slot_rows;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::cleanup::cleaner::{self, Cleaner};
+use crate::features::evidence::mode::CleanupMode;
+use crate::features::evidence::outbox;
+use crate::features::predecessor::poller::infer_marks::status_column;
+use crate::features::predecessor::poller::polled_rows::FirstWaitingRow;
 use crate::names::quote_ident;
-use crate::operations::outbox;
-use crate::operations::slot_admin::inspect;
 use crate::postgres::{SqlSession, grants_command};
-use crate::relay::polled_rows::FirstWaitingRow;
-use crate::store::pre_slot_rows;
-use crate::table::cleanup::{Cleaner, CleanupMode};
-use crate::table::poller_marks::status_column;
 
 /// Returns a cleaner that deletes published rows if the relay does, and otherwise marks them.
 pub(super) async fn cleaner(session: &SqlSession, table: &Table) -> Fallible<Cleaner> {
@@ -21,7 +22,7 @@ pub(super) async fn cleaner(session: &SqlSession, table: &Table) -> Fallible<Cle
         check_mark(session, table).await?;
     }
     let (mode, setting) = if deletes { (CleanupMode::DELETE_ALL, "delete") } else { (CleanupMode::Mark, "mark") };
-    let cleaner = outbox::cleaner(session, table, mode).await?;
+    let cleaner = cleaner::of_table(session, table, mode).await?;
     if !cleaner.is_permitted(session).await? {
         let reason = format!("this role lacks the privilege to {} {}", mode.verb(), cleaner.outbox.table.sql());
         let remedy = format!("run `WALPOST_AFTER_PUBLISH={setting} {}` as the owner", grants_command());

@@ -2,15 +2,16 @@
 //! copy of the row.
 
 use crate::config::{AfterPublish, Settings};
+use crate::database::state::definition;
 use crate::failure::Fallible;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::shell_word;
+use crate::parking;
+use crate::parking::messages::{ParkedDetails, ParkedMessageSummary};
+use crate::parking::queues::ParkedRow;
 use crate::pgoutput::Row;
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::postgres::SqlSession;
-use crate::store::definition;
-use crate::store::parked::{self, ParkedDetails, ParkedMessageSummary};
-use crate::store::parked_queues::ParkedRow;
 
 fn outbox_row(message: ParkedDetails) -> Option<Row> {
     match ParkedRow::parse(message.row?)? {
@@ -26,7 +27,7 @@ pub(super) async fn steps(
     slots: &[String],
     message: &ParkedMessageSummary,
 ) -> Fallible<Vec<String>> {
-    let details = parked::show(session, slots, message.id).await?;
+    let details = parking::messages::show(session, slots, message.id).await?;
     let Some(row) = details.and_then(outbox_row) else { return Ok(Vec::new()) };
     let discard = format!("run `walpost parked discard {}`", message.id);
     let relation = &row.relation;

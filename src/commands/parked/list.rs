@@ -10,10 +10,11 @@ use crate::config::Settings;
 use crate::failure::Fallible;
 use crate::kafka::admin::commands::AdminCommands;
 use crate::message::outbox::{EscapedText, PoisonReason, QuotedBytes};
+use crate::parking;
+use crate::parking::messages::ParkedMessageSummary;
+use crate::parking::overview::{self, AwaitedTopic, ROUTE};
 use crate::postgres::SqlSession;
 use crate::printable;
-use crate::store::parked::{self, ParkedMessageSummary};
-use crate::store::parked_overview::{self, AwaitedTopic, ROUTE};
 use crate::units::{counted, human_bytes, human_seconds};
 
 /// The steps that correct a row are printed for this many messages.
@@ -32,7 +33,7 @@ pub(super) async fn print_json(
     limit: i64,
     out: &mut Console<'_>,
 ) -> Fallible {
-    let found = parked::list(session, slots, all, limit).await?;
+    let found = parking::messages::list(session, slots, all, limit).await?;
     let messages = Vec::from_iter(found.iter().map(json_of));
     Ok(writeln!(out, "{:#}", json!({ "slot": named(slots), "messages": messages }))?)
 }
@@ -47,10 +48,10 @@ pub(super) async fn print_text(
     out: &mut Console<'_>,
 ) -> Fallible {
     let (found, topics) = if all {
-        (parked::list(session, slots, true, limit).await?, Vec::new())
+        (parking::messages::list(session, slots, true, limit).await?, Vec::new())
     } else {
-        let unsendable = parked_overview::unsendable(session, slots, limit).await?;
-        (unsendable, parked_overview::awaited_topics(session, slots).await?)
+        let unsendable = overview::unsendable(session, slots, limit).await?;
+        (unsendable, overview::awaited_topics(session, slots).await?)
     };
     if found.is_empty() && topics.is_empty() {
         return Ok(writeln!(out, "nothing is parked for slot {}", named(slots))?);

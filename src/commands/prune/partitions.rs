@@ -8,15 +8,15 @@ use serde_json::{Value, json};
 use super::{PruneArgs, expect_deletion};
 use crate::commands::Console;
 use crate::config::Table;
+use crate::database::rows::criteria::RowCriteria;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::cleanup::by_receipts::ReceiptScan;
+use crate::features::cleanup::cleaner::{Cleaner, DueRowCounts};
+use crate::features::cleanup::partitions::ring::{self, Ring};
+use crate::features::cleanup::partitions::{Obstacle, PrunedPartitions, days};
+use crate::features::evidence::HorizonEvidence;
+use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::{SqlSession, grants_command};
-use crate::table::cleanup::{Cleaner, CleanupMode, DueRowCounts};
-use crate::table::criteria::RowCriteria;
-use crate::table::days;
-use crate::table::evidence::HorizonEvidence;
-use crate::table::partitions::{Obstacle, PrunedPartitions};
-use crate::table::receipts::ReceiptScan;
-use crate::table::ring::{self, Ring};
 use crate::units::{counted, human_seconds};
 
 impl PruneArgs {

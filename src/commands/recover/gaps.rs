@@ -5,9 +5,9 @@ use std::io::Write as _;
 use super::RecoveryCommand;
 use super::report::print_oldest;
 use crate::commands::Console;
+use crate::database::state::table_list::some_of;
 use crate::failure::Fallible;
-use crate::recovery::Recovery;
-use crate::store::table_list::some_of;
+use crate::features::recovery::Recovery;
 use crate::units::counted;
 
 impl RecoveryCommand {

@@ -5,20 +5,21 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::{APPLICATION_NAME, RecoveryCommand};
-use crate::catalog::InspectedTable;
-use crate::catalog::scheduled::ScheduledTable;
 use crate::commands::console::warn;
 use crate::config::Outbox;
+use crate::connect;
+use crate::database::catalog::InspectedTable;
+use crate::database::catalog::scheduled::ScheduledTable;
+use crate::database::state::pre_slot_rows;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::{connect, outbox};
+use crate::features::evidence::last_row::LastRowWatch;
+use crate::features::evidence::outbox;
+use crate::features::predecessor::poller::infer_marks::PollerMarks;
+use crate::features::predecessor::poller::polled_rows::FirstWaitingRow;
+use crate::features::predecessor::poller::{self, IneligibleRows, queue_length};
+use crate::features::recovery::{RecoveryPlan, TableRowSelection};
 use crate::pgoutput::oid::TIMES;
 use crate::postgres::SqlSession;
-use crate::recovery::{RecoveryPlan, TableRowSelection};
-use crate::relay::polled_rows::FirstWaitingRow;
-use crate::store::pre_slot_rows;
-use crate::table::last_row::LastRowWatch;
-use crate::table::poller_marks::PollerMarks;
-use crate::table::polling_relay::{self, IneligibleRows, queue_length};
 
 /// The queues must not shrink for this long. A polling relay with a longer interval can go unnoticed.
 const WATCH_FOR: Duration = Duration::from_secs(2);
@@ -27,7 +28,7 @@ const WATCH_EVERY: Duration = Duration::from_millis(50);
 impl RecoveryCommand {
     /// Warns about what walpost does differently from the polling relay.
     pub(super) async fn warn_about_polling_relay(&self, session: &SqlSession, outbox: &Outbox) {
-        if let Some(warning) = polling_relay::unmarked_rows(session, outbox).await {
+        if let Some(warning) = poller::unmarked_rows(session, outbox).await {
             warn(&warning.to_string());
         }
         if self.yes && !self.dry_run {

@@ -5,10 +5,10 @@ use std::io::Write as _;
 use super::RecoveryCommand;
 use crate::commands::Console;
 use crate::config::Outbox;
+use crate::database::state::table_list::some_of;
 use crate::failure::Fallible;
+use crate::features::recovery::WaitingTables;
 use crate::postgres::Client;
-use crate::recovery::WaitingTables;
-use crate::store::table_list::some_of;
 use crate::units::counted;
 
 impl RecoveryCommand {

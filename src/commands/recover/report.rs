@@ -6,12 +6,12 @@ use std::time::{Duration, SystemTime};
 
 use super::RecoveryCommand;
 use crate::config::{OnPoison, Settings};
+use crate::database::state::checkpoint::NewEpochValues;
+use crate::database::state::table_list::some_of;
 use crate::failure::Fallible;
-use crate::recovery::{FilteredRowsPolicy, RecoveryPlan};
-use crate::relay::table_publisher::RowCounts;
-use crate::store::checkpoint::NewEpochValues;
-use crate::store::table_list::some_of;
-use crate::table::cleanup::CleanupMode;
+use crate::features::evidence::mode::CleanupMode;
+use crate::features::recovery::{FilteredRowsPolicy, RecoveryPlan};
+use crate::features::republish::table_publisher::RowCounts;
 use crate::units::{ago, counted, utc};
 
 /// The text output lists this many topics, and only counts the rest.

@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use super::{APPLICATION_NAME, ReplayArgs, TableToReplay};
 use crate::config::{OnPoison, Outbox, Settings, Table};
+use crate::connect;
+use crate::database::rows::reader::TableReader;
+use crate::database::state::checkpoint;
 use crate::failure::Fallible;
+use crate::features::replay::SelectedRow;
+use crate::features::republish::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
+use crate::features::shards;
 use crate::kafka::KafkaSink;
 use crate::message::router::TableReadingCommand;
-use crate::operations::{connect, shards};
+use crate::parking::messages::recognition::ParkedRows;
 use crate::pgoutput::Relation;
 use crate::postgres::{Connector, SqlSession};
-use crate::relay::receipts::ReceiptPolicy;
-use crate::relay::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
-use crate::store::checkpoint;
-use crate::store::parked::recognition::ParkedRows;
-use crate::table::reader::TableReader;
-use crate::table::replay::SelectedRow;
+use crate::stream::window::receipts::ReceiptPolicy;
 
 const KAFKA_WITHIN: Duration = Duration::from_secs(30);
 

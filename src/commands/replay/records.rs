@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use super::{APPLICATION_NAME, TableToReplay};
 use crate::config::Outbox;
+use crate::database::rows::reader::TableReader;
 use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
+use crate::features::replay::{KeyList, SelectedRow};
 use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::admin::limits::{self, TopicLimits};
 use crate::kafka::client::wire_size;
 use crate::message::outbox::Mapping;
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::postgres::{Connector, SqlSession};
-use crate::table::reader::TableReader;
-use crate::table::replay::{KeyList, SelectedRow};
 use crate::units::{counted, human_seconds};
 
 /// Reads rows through a connection of its own, which it opens when it is first needed.

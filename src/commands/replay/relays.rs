@@ -5,16 +5,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::TableToReplay;
-use crate::catalog::slot;
 use crate::config::{AfterPublish, Outbox};
+use crate::database::catalog::slot;
+use crate::database::state::checkpoint::{self, CheckpointHolder, LastHolderState};
+use crate::database::state::leader;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::shards;
+use crate::features::replay::RowsToReplay;
+use crate::features::shards;
+use crate::parking::queues::OrderingScope;
 use crate::postgres::{SqlSession, query};
 use crate::printable;
-use crate::store::checkpoint::{self, CheckpointHolder, LastHolderState};
-use crate::store::leader;
-use crate::store::parked_queues::OrderingScope;
-use crate::table::replay::RowsToReplay;
 use crate::units::{Lsn, counted};
 
 /// The limit of each wait. It exceeds the minute between two checkpoints of an idle relay of release 0.6.0.

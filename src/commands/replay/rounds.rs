@@ -13,11 +13,11 @@ use super::relays::{PATIENCE, Relays};
 use super::{ChosenRows, TableToReplay};
 use crate::commands::progress::bar;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::joining;
+use crate::features::replay::{KeyEnds, KeyList, RowsToReplay};
+use crate::features::republish::table_publisher::RowCounts;
 use crate::postgres::SqlSession;
-use crate::relay::shutdown::Shutdown;
-use crate::relay::table_publisher::RowCounts;
-use crate::table::joining;
-use crate::table::replay::{KeyEnds, KeyList, RowsToReplay};
+use crate::shutdown::Shutdown;
 use crate::units::counted;
 
 const ROUNDS_MAX: usize = 10;

@@ -4,23 +4,25 @@ use std::sync::Arc;
 
 use super::ReplayArgs;
 use super::relays::Relays;
-use crate::catalog::{self, InspectedTable, PublicationFacts};
 use crate::commands::console::warn;
 use crate::commands::selection::{Missing, TableFailures, ZoneWarning, plan_scan};
 use crate::config::{Outbox, Table};
+use crate::database::catalog::{self, InspectedTable, PublicationFacts};
+use crate::database::rows::creation_time::Readings;
+use crate::database::rows::criteria::RowCriteria;
+use crate::database::rows::reader::TableReader;
+use crate::database::rows::{order, selection};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::evidence::pruned_rows::PrunedRows;
+use crate::features::evidence::{InspectedOutbox, outbox};
+use crate::features::replay::{
+    self, KeyChecks, KeyRules, ReplayFilterError, RowsToReplay, SelectedRow, SkippedRowCounts,
+};
+use crate::features::shards;
 use crate::message::router::Router;
 use crate::names::{TableName, shell_word};
-use crate::operations::{outbox, shards};
 use crate::pgoutput::Relation;
 use crate::postgres::{SqlSession, own_role_sql};
-use crate::table::creation_time::Readings;
-use crate::table::criteria::RowCriteria;
-use crate::table::evidence::InspectedOutbox;
-use crate::table::pruned_rows::PrunedRows;
-use crate::table::reader::TableReader;
-use crate::table::replay::{self, KeyChecks, KeyRules, ReplayFilterError, RowsToReplay, SelectedRow, SkippedRowCounts};
-use crate::table::{order, recovery};
 
 /// The rows of all tables, in the order in which they are published.
 pub(super) struct ChosenRows {
@@ -210,7 +212,7 @@ impl Selector<'_> {
             let remedy = "omit --after, or select the remaining rows with --since";
             return Err(Failure::new(FailureKind::Usage, reason, remedy));
         }
-        let has_recorded_order = order::recorded(mapping, &recovery::columns(session, facts.oid).await?).is_some();
+        let has_recorded_order = order::recorded(mapping, &selection::columns(session, facts.oid).await?).is_some();
         Ok(TableToReplay { table: table.clone(), outbox, has_exact_keys, has_recorded_order, pruned, after, rows })
     }
 
@@ -247,9 +249,9 @@ impl TableToReplay {
     /// Describes the table as the stream would.
     pub(super) async fn relation(&self, session: &SqlSession) -> Fallible<Arc<Relation>> {
         let facts = &self.outbox.table;
-        let columns = recovery::columns(session, facts.oid).await?;
-        let relation = recovery::streamed_relation(facts, &columns, self.publication()?, session.server_version());
-        Ok(Arc::new(recovery::with_served_name(relation, &self.table)))
+        let columns = selection::columns(session, facts.oid).await?;
+        let relation = selection::streamed_relation(facts, &columns, self.publication()?, session.server_version());
+        Ok(Arc::new(selection::with_served_name(relation, &self.table)))
     }
 
     /// Begins a transaction in which `reader` returns these rows.

@@ -3,11 +3,11 @@
 use super::records::RecordCheck;
 use super::relays::Relays;
 use super::{ChosenRows, ReplayArgs, TableToReplay};
+use crate::database::rows::order;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::replay::{Doubt, KeyList};
 use crate::printable;
-use crate::table::order;
-use crate::table::replay::{Doubt, KeyList};
 use crate::units::counted;
 
 /// The number of reasons that are explained. Many tables tend to have the same ones.

@@ -7,14 +7,13 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 
 use super::{new_relay, scheduled, telemetry_of};
+use crate::background;
 use crate::config::{Outbox, Settings};
+use crate::database::state::shard_layout::{ShardLayout, ShardState};
 use crate::failure::Fallible;
-use crate::operations::background;
-use crate::recovery::automatic;
-use crate::relay::shutdown::Shutdown;
 use crate::relay::{RunOptions, RunOutcome, alive};
+use crate::shutdown::Shutdown;
 use crate::status::{ProcessStatus, Telemetry, TraceExporter};
-use crate::store::shard_layout::{ShardLayout, ShardState};
 
 /// Runs the relay for the configured slot, or the relays for its shards, until they are stopped or have caught up.
 /// Returns whether they have caught up. If it `releases_scheduled`, that includes the scheduled events that are due.
@@ -59,12 +58,8 @@ async fn run_relays(
         status.show(vec![telemetry.clone()]);
         // Only the first relay runs the setup.
         let prepare = options.prepare.take();
-        let options = RunOptions {
-            until_caught_up,
-            prepare,
-            recovery: (!outbox.is_development).then(automatic::hook),
-            ..RunOptions::default()
-        };
+        let options =
+            RunOptions { until_caught_up, prepare, recovers: !outbox.is_development, ..RunOptions::default() };
         let layout = match new_relay(outbox.clone(), options, telemetry.clone(), shutdown.clone())?.run().await? {
             outcome @ (RunOutcome::Stopped | RunOutcome::CaughtUp(_)) => return Ok(outcome),
             RunOutcome::Closed => continue,
@@ -104,8 +99,7 @@ async fn shards(
         let telemetry = telemetry_of(&shard, Some(place.index));
         traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
         let outbox_name = Some(outbox.postgres.slot.clone());
-        let options =
-            RunOptions { until_caught_up, outbox_name, recovery: Some(automatic::hook()), ..RunOptions::default() };
+        let options = RunOptions { until_caught_up, outbox_name, recovers: true, ..RunOptions::default() };
         let relay = new_relay(shard, options, telemetry.clone(), Shutdown::when(stopped.clone()))?;
         relays.push((telemetry, &place.slot, relay));
     }

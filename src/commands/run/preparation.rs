@@ -6,27 +6,28 @@ use std::io::{self, Write};
 use futures_util::future::LocalBoxFuture;
 
 use super::RunArgs;
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::neighbors::LogicalReplicas;
-use crate::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
-use crate::catalog::{self, InspectedTable, Inspection, TableLookup, columns, slot};
 use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
 use crate::config::{Outbox, Settings};
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::catalog::neighbors::LogicalReplicas;
+use crate::database::catalog::setup_plan::{self, DesiredState, SetupObjectKind};
+use crate::database::catalog::{self, InspectedTable, Inspection, TableLookup, columns, slot};
+use crate::database::encoding::Schema;
+use crate::database::slot_admin::{SlotInUseError, inspect, refuse, refuse_if, require_free};
+use crate::database::state::first_start::unstarted_slots;
+use crate::database::state::other_outboxes::{Intent, OtherOutboxes};
+use crate::database::state::table_list::{Moment, RowRange, Watches};
+use crate::database::state::{checkpoint, definition, shard_layout, steps};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::shards;
-use crate::operations::slot_admin::{SlotInUseError, inspect, refuse, refuse_if, require_free};
+use crate::features::recovery::first_rows;
+use crate::features::recovery::new_tables::{self, NewTable};
+use crate::features::shards;
 use crate::postgres::{ErrorKind, QueryError, SqlSession};
-use crate::recovery::first_rows;
+use crate::relay::development;
 use crate::relay::first_start::{FirstStart, FirstStartGate};
 use crate::relay::start::{SetupHook, StartBlocked, slot_in_use};
 use crate::status::{State, Telemetry};
-use crate::store::first_start::unstarted_slots;
-use crate::store::new_tables::{self, NewTable};
-use crate::store::other_outboxes::{Intent, OtherOutboxes};
-use crate::store::table_list::{Moment, RowRange, Watches};
-use crate::store::{checkpoint, definition, development, shard_layout, steps};
-use crate::stored_state::Schema;
 
 /// The [`SetupHook`] of one relay.
 pub(super) struct Preparation {

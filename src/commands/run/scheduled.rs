@@ -3,13 +3,13 @@
 
 use tokio::time::sleep;
 
-use crate::catalog::scheduled::ScheduledTable;
 use crate::config::Settings;
+use crate::connect;
+use crate::database::catalog::scheduled::ScheduledTable;
+use crate::database::state::checkpoint;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::connect;
+use crate::features::scheduled::{APPLICATION_NAME, BATCH_PAUSE, BATCH_ROWS};
 use crate::postgres::{Client, QueryError};
-use crate::store::checkpoint;
-use crate::table::scheduled::{APPLICATION_NAME, BATCH_PAUSE, BATCH_ROWS};
 
 /// Adds the number of moved rows to `released`, even if a later batch fails.
 pub(super) async fn release_due(settings: &Settings, table: &ScheduledTable, released: &mut i64) -> Fallible {

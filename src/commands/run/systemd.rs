@@ -9,9 +9,9 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::time::{Instant, sleep};
 
+use crate::background;
 use crate::failure::Fallible;
-use crate::operations::background;
-use crate::relay::shutdown::Shutdown;
+use crate::shutdown::Shutdown;
 use crate::status::ProcessStatus;
 
 /// The interval until the main loop runs. It is short so that `systemctl start` returns promptly.

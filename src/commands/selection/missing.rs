@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::catalog::TableFacts;
+use crate::database::catalog::TableFacts;
+use crate::database::rows::criteria::{RowCriteria, RowIds};
+use crate::database::rows::scans::ScanKind;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::evidence::pruned_rows::PrunedRows;
 use crate::message::outbox::{Field, Mapping};
 use crate::postgres::Client;
-use crate::table::criteria::{RowCriteria, RowIds};
-use crate::table::pruned_rows::PrunedRows;
-use crate::table::scans::ScanKind;
 
 const NAMED_MAX: usize = 100;
 
@@ -61,7 +61,8 @@ impl Missing {
         for (field, missing) in [(Field::AggregateId, &mut self.keys), (Field::MessageId, &mut self.message_ids)] {
             let values = Vec::from_iter(missing.iter().cloned());
             for value in
-                crate::table::criteria::found(client, (table, mapping), field, &values, condition, scan).await?
+                crate::database::rows::criteria::found(client, (table, mapping), field, &values, condition, scan)
+                    .await?
             {
                 missing.remove(value);
             }

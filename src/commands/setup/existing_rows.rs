@@ -2,17 +2,17 @@
 //! not mark or delete them, and `walpost backfill` must be able to find them.
 
 use super::Setup;
-use crate::catalog::columns;
 use crate::config::{Settings, Table};
+use crate::database::catalog::columns;
+use crate::database::slot_admin::refuse_if;
+use crate::database::state::definition::{self, DefinitionWriter};
+use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
+use crate::database::state::{checkpoint, interval};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
-use crate::operations::slot_admin::refuse_if;
-use crate::relay::continuity;
-use crate::store::definition::{self, DefinitionWriter};
-use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::store::{checkpoint, interval};
-use crate::table::days;
-use crate::table::polling_relay::unmarked_rows;
+use crate::features::cleanup::partitions::days;
+use crate::features::predecessor::continuity;
+use crate::features::predecessor::poller::unmarked_rows;
 
 impl Setup<'_> {
     /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs

@@ -1,8 +1,8 @@
 //! Closes the tables through which a role could read events that the outbox hides from it.
 
 use super::Setup;
-use crate::catalog::exposure::{self, ClosingStatement, Grants};
 use crate::config::Outbox;
+use crate::database::catalog::exposure::{self, ClosingStatement, Grants};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
 use crate::postgres::query;

@@ -1,14 +1,14 @@
 //! `walpost setup --failover` lets standbys synchronize the slots, and prints what else a lossless failover needs.
 
 use super::{APPLICATION_NAME, Setup};
-use crate::catalog::provider::set_and_reload;
-use crate::catalog::server::{self, PhysicalReplica};
-use crate::catalog::slot::{self, FAILOVER_SLOTS};
 use crate::commands::doctor::{CheckSeverity, DoctorReport, standby};
 use crate::config::Outbox;
+use crate::database::catalog::provider::set_and_reload;
+use crate::database::catalog::server::{self, PhysicalReplica};
+use crate::database::catalog::slot::{self, FAILOVER_SLOTS};
+use crate::database::slot_admin::{refuse, require_free};
 use crate::failure::Fallible;
-use crate::operations::shards;
-use crate::operations::slot_admin::{refuse, require_free};
+use crate::features::shards;
 use crate::postgres::Connector;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::mark_for_failover;

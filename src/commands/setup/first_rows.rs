@@ -1,16 +1,16 @@
 //! Keeps track of the tables that were created before their slot, whose first rows a relay publishes when it first starts.
 
 use super::Setup;
-use crate::catalog::{self, Inspection, TableFacts};
 use crate::config::{Outbox, Settings, Table};
+use crate::database::catalog::{self, Inspection, TableFacts};
+use crate::database::encoding::Schema;
+use crate::database::rows::reader::TableReader;
+use crate::database::slot_admin::refuse;
+use crate::database::state::checkpoint;
+use crate::database::state::shard_layout::ShardSlot;
 use crate::failure::Fallible;
-use crate::operations::slot_admin::refuse;
+use crate::features::recovery::new_tables::{self, RowsBeforeSlot};
 use crate::postgres::{Client, query};
-use crate::store::checkpoint;
-use crate::store::new_tables::{self, RowsBeforeSlot};
-use crate::store::shard_layout::ShardSlot;
-use crate::stored_state::Schema;
-use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
 impl Setup<'_> {

@@ -4,14 +4,15 @@
 use std::io::Write as _;
 
 use super::{Console, Setup};
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::{self, InspectedTable, Inspection};
 use crate::config::{Outbox, Settings};
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::catalog::{self, InspectedTable, Inspection};
+use crate::database::rows::selection;
+use crate::database::slot_admin::{lock, refuse, refuse_if, require_free};
+use crate::database::state::table_list;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::slot_admin::{lock, refuse, refuse_if, require_free};
-use crate::store::{table_list, take_over};
-use crate::table::recovery;
+use crate::features::predecessor::debezium::take_over;
 
 /// Whether rows may be missing, and what setup does with the slot as a result.
 #[derive(PartialEq)]
@@ -96,8 +97,8 @@ impl Setup<'_> {
             self.out,
             "  after_publish and `walpost prune` skip the rows that are in the table now, unless they are known to be in Kafka"
         )?;
-        if recovery::is_under_way(database.checkpoint.as_ref()) {
-            recovery::give_up(client, slot).await?;
+        if selection::is_under_way(database.checkpoint.as_ref()) {
+            selection::give_up(client, slot).await?;
         }
         Ok(if keeps_slot { GapDecision::KeepSlot } else { GapDecision::RecreateSlot })
     }
@@ -138,8 +139,8 @@ impl Setup<'_> {
         {
             let name = table.sql();
             let new_children =
-                recovery::new_children(self.client, table, &outbox.postgres.publication, horizon).await?;
-            let condition = recovery::at_risk_condition(horizon, &new_children);
+                selection::new_children(self.client, table, &outbox.postgres.publication, horizon).await?;
+            let condition = selection::at_risk_condition(horizon, &new_children);
             let select = format!("SELECT * FROM {name} WHERE {condition}");
             let line = match catalog::count_rows(self.client, table, &condition).await {
                 Ok(count) => format!("at most {count} of the rows that are in {name} now are affected: {select}"),

@@ -1,13 +1,13 @@
 //! `walpost setup --install` creates optional SQL objects for the application.
 
 use super::{Setup, SetupArgs, step_failed_with};
-use crate::catalog::setup_plan::{self, SetupObjectKind, SetupStep, update_trigger};
-use crate::catalog::{self, TableFacts, columns};
 use crate::config::{Outbox, Preset, Table};
+use crate::database::catalog::setup_plan::{self, SetupObjectKind, SetupStep, update_trigger};
+use crate::database::catalog::{self, TableFacts, columns};
+use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
 use crate::names::{TableName, TablePattern, quote_ident, quote_literal};
-use crate::operations::slot_admin::refuse;
 use crate::sql::fill;
 
 /// An optional SQL object.

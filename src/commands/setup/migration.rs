@@ -5,14 +5,13 @@ use std::io::Write;
 
 use super::print::comment;
 use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
-use crate::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
-use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, exposure};
 use crate::config::{Outbox, Preset, Settings, Table};
+use crate::database::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
+use crate::database::catalog::{self, COLUMN_LISTS, TableFacts, columns, exposure};
 use crate::failure::Fallible;
+use crate::features::recovery::new_tables;
 use crate::names::{TablePattern, quote_ident, quote_literal};
-use crate::operations::connect;
-use crate::sql;
-use crate::store::new_tables;
+use crate::{connect, sql};
 
 impl SetupArgs {
     pub(super) async fn print_migration(&self, settings: &Settings, out: &mut (dyn Write + Send)) -> Fallible {

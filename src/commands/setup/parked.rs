@@ -1,14 +1,14 @@
 //! Gives the outbox the parked messages that earlier slots have left behind, and reports those of other slots.
 
 use super::Setup;
-use crate::catalog::slot;
 use crate::commands::parked::describe_former;
 use crate::config::Outbox;
+use crate::database::catalog::slot;
+use crate::database::slot_admin::{refuse, require_free};
+use crate::database::state::shards::is_slot_of;
 use crate::failure::Fallible;
-use crate::operations::shards;
-use crate::operations::slot_admin::{refuse, require_free};
-use crate::store::parked::left_behind::{self, FormerSlot};
-use crate::store::shards::is_slot_of;
+use crate::features::shards;
+use crate::parking::messages::left_behind::{self, FormerSlot};
 use crate::units::counted;
 
 impl Setup<'_> {

@@ -2,14 +2,15 @@
 //! with `--accept-gap`.
 
 use super::Setup;
-use crate::catalog::{self, InspectedTable};
 use crate::config::{Outbox, Settings};
+use crate::database::catalog::{self, InspectedTable};
+use crate::database::state::definition;
+use crate::database::state::first_start::{FirstStartNote, unstarted_slots};
+use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::failure::Fallible;
+use crate::features::recovery::pre_slot_rows::PreSlotRows;
+use crate::features::recovery::{new_tables, pre_slot_rows as search};
 use crate::relay::first_start::{self, Verdict};
-use crate::store::first_start::{FirstStartNote, unstarted_slots};
-use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::store::{definition, new_tables};
-use crate::table::pre_slot_rows::{self as search, PreSlotRows};
 
 impl Setup<'_> {
     /// Stores the snapshot in which a slot was created, or else an estimate.

@@ -4,13 +4,13 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use super::{Setup, SetupArgs};
-use crate::catalog::PublicationFacts;
-use crate::catalog::server::{OLDEST_VERSION, ServerFacts};
-use crate::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::config::{ListedTable, Outbox, Settings, Table, TableState};
+use crate::database::catalog::PublicationFacts;
+use crate::database::catalog::server::{OLDEST_VERSION, ServerFacts};
+use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
+use crate::database::slot_admin::inspect_table;
 use crate::failure::Fallible;
 use crate::names::{TableName, TablePattern, quote_literal};
-use crate::operations::slot_admin::inspect_table;
 use crate::sql;
 
 impl Setup<'_> {

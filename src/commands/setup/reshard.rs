@@ -5,7 +5,7 @@
 //! slots, drop them, and continue with the new ones. Because the switch is atomic, an interruption cannot lose or
 //! reorder rows.
 //!
-//! [`crate::store::shard_layout`] defines the states of a shard.
+//! [`crate::database::state::shard_layout`] defines the states of a shard.
 
 use std::time::Duration;
 
@@ -13,25 +13,24 @@ use tokio::time::{Instant, sleep};
 
 use super::gap::{GapDecision, decision_required};
 use super::{Setup, following, step_failed_with};
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::row_filter::RowFilter;
-use crate::catalog::setup_plan::SetupObjectKind;
-use crate::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
 use crate::commands::teardown::drop_publication;
 use crate::config::{Outbox, Settings, Table};
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::catalog::row_filter::RowFilter;
+use crate::database::catalog::setup_plan::SetupObjectKind;
+use crate::database::catalog::{self, COLUMN_LISTS, TableFacts, columns, fingerprint, slot};
+use crate::database::rows::selection;
+use crate::database::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
+use crate::database::state::checkpoint::{self, Checkpoint};
+use crate::database::state::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
+use crate::database::state::shards::{self, Shard, closed_filter};
+use crate::database::state::steps::{self, RowFilterSwitch};
+use crate::database::state::{interval, pre_slot_rows};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::operations::shards::row_filter;
-use crate::operations::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
+use crate::features::shards::{closing, row_filter};
+use crate::parking::messages::{ParkedStore, left_behind};
+use crate::parking::{self, stranger_tables};
 use crate::postgres::Client;
-use crate::store::checkpoint::{self, Checkpoint};
-use crate::store::parked::{self, ParkedStore, left_behind};
-use crate::store::pre_slot_rows;
-use crate::store::shard_layout::{self, ShardLayout, ShardSlot, ShardState};
-use crate::store::shards::{self, Shard, closed_filter};
-use crate::store::steps::{self, RowFilterSwitch};
-use crate::store::stranger_tables;
-use crate::store::{closing, interval};
-use crate::table::recovery;
 use crate::units::counted;
 
 /// Each attempt waits only briefly for the table's lock, because new writers queue behind it. A long transaction
@@ -67,12 +66,12 @@ impl Setup<'_> {
         self.old_shards(outbox, &layout).await?;
         let layout = shard_layout::read(client, outbox_name).await?;
         // If the lock is taken, the prepared shards may belong to a resharding in progress.
-        if !layout.places.iter().any(is_leftover) || recovery::lock(client, outbox_name).await?.is_some() {
+        if !layout.places.iter().any(is_leftover) || selection::lock(client, outbox_name).await?.is_some() {
             return Ok(());
         }
         let removed = self.remove_leftovers(outbox).await;
         // `run --setup` keeps this session.
-        recovery::unlock(client, outbox_name).await?;
+        selection::unlock(client, outbox_name).await?;
         removed
     }
 
@@ -86,7 +85,7 @@ impl Setup<'_> {
             let mut database = inspect(client, own).await?;
             let is_drained = |checkpoint: &Checkpoint| {
                 shard.closes_at.is_some_and(|end| checkpoint.confirmed_lsn >= end)
-                    && !recovery::is_under_way(Some(checkpoint))
+                    && !selection::is_under_way(Some(checkpoint))
             };
             if database.checkpoint.as_ref().is_none_or(is_drained) {
                 continue;
@@ -369,7 +368,7 @@ async fn require_replaceable(client: &Client, outbox: &Outbox, shard: &ShardSlot
         | ResumeVerdict::Recovering(diagnosis) => return Err(decision_required(diagnosis)),
     }
     let ShardSlot { slot, publication, .. } = shard;
-    if parked::size(client, slot).await?.messages > 0 {
+    if parking::messages::size(client, slot).await?.messages > 0 {
         let reason = format!("messages are parked for slot {slot}, and the new shards would overtake them");
         return refuse(
             reason,

@@ -4,17 +4,17 @@ use std::io::Write;
 
 use super::print::comment;
 use super::{OptionalObject, Setup, SetupArgs};
-use crate::catalog::scheduled::{self, CatalogEntry};
-use crate::catalog::setup_plan::{SetupObjectKind, SetupStep};
-use crate::catalog::{self, TableFacts};
 use crate::config::Outbox;
+use crate::database::catalog::scheduled::{self, CatalogEntry};
+use crate::database::catalog::setup_plan::{SetupObjectKind, SetupStep};
+use crate::database::catalog::{self, TableFacts};
+use crate::database::rows::creation_time;
+use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
 use crate::names::{TableName, quote_ident, quote_literal};
-use crate::operations::slot_admin::refuse;
 use crate::pgoutput::oid::TIMES;
 use crate::postgres::Client;
 use crate::sql::{block, fill};
-use crate::table::creation_time;
 
 /// Postgres truncates a longer name.
 const NAME_BYTES_MAX: usize = 63;

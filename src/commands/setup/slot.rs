@@ -1,15 +1,15 @@
 //! Creates the replication slot.
 
 use super::{APPLICATION_NAME, Setup, first_rows};
-use crate::catalog::server::{self, ServerFacts};
-use crate::catalog::{Inspection, TableFacts, slot};
 use crate::config::Outbox;
+use crate::database::catalog::server::{self, ServerFacts};
+use crate::database::catalog::{Inspection, TableFacts, slot};
+use crate::database::rows::reader::TableReader;
+use crate::database::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
+use crate::database::state::pre_slot_rows::SlotCreationSnapshot;
 use crate::failure::{Failure, Fallible};
 use crate::names::quote_ident;
-use crate::operations::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
 use crate::postgres::{Client, Connector};
-use crate::store::pre_slot_rows::SlotCreationSnapshot;
-use crate::table::reader::TableReader;
 use crate::units::Lsn;
 
 impl Setup<'_> {

@@ -2,22 +2,22 @@
 
 use super::gap::decision_required;
 use super::{Setup, following};
-use crate::catalog::history::RECOVER_ALL;
-use crate::catalog::server::ServerFacts;
-use crate::catalog::setup_plan::{CurrentState, SetupObjectKind, SetupStep};
-use crate::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
 use crate::config::{Outbox, Settings, Table, TableOrigin, TableState};
+use crate::database::catalog::history::RECOVER_ALL;
+use crate::database::catalog::server::ServerFacts;
+use crate::database::catalog::setup_plan::{CurrentState, SetupObjectKind, SetupStep};
+use crate::database::catalog::{self, InspectedTable, Inspection, TableFacts, TableLookup, columns};
+use crate::database::slot_admin::{inspect, inspect_table, refuse, refuse_if};
+use crate::database::state::definition::{self, DefinitionWriter};
+use crate::database::state::pre_slot_rows::SlotCreationSnapshot;
+use crate::database::state::steps::{self, FingerprintUpdate};
+use crate::database::state::table_list::{self, RowRange, Watches};
+use crate::database::state::{checkpoint, interval};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::joining::added_entries::{self, Acceptor};
+use crate::features::joining::{self, OlderRows};
 use crate::names::{TablePattern, quote_ident};
-use crate::operations::slot_admin::{inspect, inspect_table, refuse, refuse_if};
-use crate::store::definition::{self, DefinitionWriter};
-use crate::store::pre_slot_rows::SlotCreationSnapshot;
-use crate::store::steps::{self, FingerprintUpdate};
-use crate::store::table_list::{self, RowRange, Watches};
-use crate::store::{checkpoint, interval};
-use crate::table::added_entries::{self, Acceptor};
-use crate::table::joining::{self, OlderRows};
 use crate::units::counted;
 
 pub(super) const AS_OWNER: &str = "run this command as the owner of the table, the publication and the schema walpost, \

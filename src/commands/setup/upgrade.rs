@@ -2,13 +2,13 @@
 //! that release keeps running.
 
 use super::{Setup, print};
-use crate::catalog::neighbors::LogicalReplicas;
-use crate::catalog::{checkpoint, setup_plan};
 use crate::config::{Outbox, Settings};
+use crate::database::catalog::neighbors::LogicalReplicas;
+use crate::database::catalog::{checkpoint, setup_plan};
+use crate::database::encoding::Schema;
+use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
-use crate::operations::slot_admin::refuse;
 use crate::postgres::QueryError;
-use crate::stored_state::Schema;
 
 impl Setup<'_> {
     /// Upgrades an earlier format, and fails if the role cannot use an existing schema. This precedes all other steps,

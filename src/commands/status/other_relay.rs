@@ -3,13 +3,13 @@
 use tokio::time::timeout;
 
 use super::SLOT_WITHIN;
-use crate::catalog::{self, slot};
 use crate::config::Settings;
+use crate::database::catalog::{self, slot};
+use crate::database::state::shards::index_in_name;
 use crate::failure::Fallible;
 use crate::postgres::Connector;
 use crate::status::client::StatusResponse;
 use crate::status::{State, Status};
-use crate::store::shards::index_in_name;
 
 /// Returns a warning if the relay reads another slot or another database.
 pub(super) async fn note(settings: &Settings, answer: &StatusResponse) -> Option<String> {

@@ -8,12 +8,12 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::view::RowPreview;
-use crate::catalog::TableFacts;
 use crate::config::Table;
+use crate::database::catalog::TableFacts;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::predecessor::poller::marks::PollerMarkReader;
 use crate::message::outbox::Mapping;
 use crate::postgres::Client;
-use crate::table::marks::PollerMarkReader;
 use crate::units::{Lsn, counted, human_count};
 
 /// The time that a polling relay has to mark a row. It polls at intervals, and marks a batch only after publishing all

@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use crate::background;
 use crate::failure::Fallible;
-use crate::operations::background;
 use crate::printable::Printable;
 
 /// The capacity of the queue.

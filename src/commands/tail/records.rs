@@ -13,14 +13,14 @@ use super::view::RowPreview;
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::predecessor::continuity::compare::is_own;
+use crate::features::predecessor::poller::matching::{self, ExpectedRecord};
 use crate::kafka::reading::sample::{SampleError, SampleSize, TopicSampler};
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
-use crate::relay::continuity::compare::is_own;
 use crate::units::{counted, human_count};
 
 mod difference;
-pub(crate) mod matching;
 
 use difference::RecordDifference;
 
@@ -39,16 +39,6 @@ pub(super) struct RecordComparer {
     rows: VecDeque<ExpectedRecord>,
     bytes: usize,
     report: RecordReport,
-}
-
-/// The record that walpost would write for a row.
-pub(crate) struct ExpectedRecord {
-    pub message_id: Bytes,
-    pub record: Record,
-    /// When the row was read from the WAL, or `None` if it was read from the table.
-    pub seen_at: Option<Instant>,
-    /// Whether the row is not yet due, which explains a missing record.
-    pub is_scheduled: bool,
 }
 
 /// The result of comparing the records.

@@ -15,7 +15,7 @@ use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, Templ
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{JsonColumnValue, Row};
 use crate::printable::is_control;
-use crate::relay::session::{KnownTables, StreamMappings};
+use crate::stream::session::{KnownTables, StreamMappings};
 use crate::units::Lsn;
 
 /// The number of characters of a payload that the text output shows. The JSON output is not truncated.

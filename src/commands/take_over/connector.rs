@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::coverage::{ConnectorFacts, Coverage};
-use crate::catalog::slot::{self, SlotFacts};
-use crate::catalog::{self, TableFacts, connector};
 use crate::commands::Console;
 use crate::config::Settings;
+use crate::database::catalog::slot::{self, SlotFacts};
+use crate::database::catalog::{self, TableFacts};
+use crate::database::slot_admin::{NEXT_PROGRESS, refuse};
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::predecessor::debezium::connector;
+use crate::features::predecessor::debezium::coverage::{ConnectorFacts, Coverage};
 use crate::names::TableName;
-use crate::operations::slot_admin::{NEXT_PROGRESS, refuse};
 use crate::postgres::Client;
 use crate::units::{Lsn, human_bytes};
 

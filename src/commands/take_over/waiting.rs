@@ -9,23 +9,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connector::OldConnector;
-use crate::catalog::{self, TableFacts, connector};
 use crate::commands::Console;
 use crate::config::Outbox;
+use crate::connect;
+use crate::database::catalog::{self, TableFacts};
+use crate::database::slot_admin::refuse;
+use crate::database::state::checkpoint::Checkpoint;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::predecessor::continuity::TopicGate;
+use crate::features::predecessor::debezium::connector;
+use crate::features::predecessor::debezium::take_over::{PublishedRange, TakeOver};
+use crate::features::republish::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
+use crate::features::republish::slot_publisher::WaitingRowsPublisher;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
-use crate::operations::connect;
-use crate::operations::slot_admin::refuse;
+use crate::parking::messages::{ParkedStore, left_behind};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::postgres::{Connector, SqlSession};
-use crate::relay::continuity::TopicGate;
-use crate::relay::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
-use crate::relay::session::{KnownTables, WaitingRowsPublisher};
 use crate::status::Telemetry;
-use crate::store::checkpoint::Checkpoint;
-use crate::store::parked::{ParkedStore, left_behind};
-use crate::store::take_over::{PublishedRange, TakeOver};
+use crate::stream::session::KnownTables;
 use crate::units::{Lsn, counted};
 
 const KAFKA_WITHIN: Duration = Duration::from_secs(30);
@@ -272,7 +274,7 @@ impl<'a> WaitingEvents<'a> {
             router: Router::new(outbox)?,
             sink,
             parked: ParkedStore { slot, system_identifier, epoch, holder: None },
-            topic_gate: Some(TopicGate::new(outbox.settings(), None, false)),
+            topic_gate: Some(TopicGate::shared(outbox.settings(), None, false)),
             earlier_passes: 0,
             telemetry: Telemetry::new(env!("CARGO_PKG_VERSION"), &[]),
         })

@@ -22,13 +22,10 @@ use crate::kafka::worker::{self, RequestReceiver, WorkerHandle};
 use crate::units::Lsn;
 
 mod backwards;
-mod events;
+pub(crate) mod events;
 mod identity;
 pub(super) mod offsets;
-pub(crate) mod phantoms;
-pub(super) mod range_reader;
 mod scan;
-pub(crate) mod search;
 #[cfg(test)]
 mod scripted_tests;
 mod tail;

@@ -14,8 +14,8 @@ use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::properties;
 use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, connecting_consumer};
+use crate::kafka::reading::range_reader::RangeReader;
 use crate::kafka::reading::read_back::offsets;
-use crate::kafka::reading::read_back::range_reader::RangeReader;
 use crate::kafka::refusal::{code_of, is_denied, is_missing};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,7 +19,7 @@
 //! broker can decide whether it is too large. If the broker rejects it, the sink does not need to replace its other
 //! producers.
 //!
-//! `src/relay/publisher/failures.rs` applies `on_poison`, and `src/relay/dead_letter.rs` builds the records for the
+//! `src/stream/publisher/failures.rs` applies `on_poison`, and `src/stream/publisher/dead_letter.rs` builds the records for the
 //! dead letter topic.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,8 +10,8 @@ use super::intern::InternedNames;
 use super::template::Template;
 use super::{Header, headers, topic};
 use crate::message::outbox::PoisonError;
+use crate::parking::queues;
 use crate::pgoutput::Row;
-use crate::store::parked_queues;
 
 /// Generates valid JSON, nearly valid JSON and arbitrary text.
 fn nearly_json() -> impl Strategy<Value = String> {
@@ -68,7 +68,7 @@ proptest! {
             let _ = append(beginning);
         }
         if let Ok(written) = whole {
-            prop_assert_eq!(parked_queues::headers_from_json(&parked_queues::headers_to_json(&written)), Some(written));
+            prop_assert_eq!(queues::headers_from_json(&queues::headers_to_json(&written)), Some(written));
         }
     }
 
@@ -88,7 +88,7 @@ proptest! {
             if let Some(row) = Row::from_json(&text) {
                 prop_assert_eq!(Row::from_json(&row.to_json()).map(|again| again.to_json()), Some(row.to_json()));
             }
-            let _ = parked_queues::headers_from_json(&text);
+            let _ = queues::headers_from_json(&text);
         }
     }
 }

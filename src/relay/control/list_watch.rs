@@ -6,40 +6,23 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::catalog::{self, InspectedTable, TableFacts};
 use crate::config::{ListedTable, Outbox, TableState};
+use crate::database::catalog::{self, InspectedTable};
+use crate::database::state::definition;
+use crate::database::state::table_list::Watches;
+use crate::features::joining::joiner::Joiner;
+use crate::parking::gaps::{self, Gap};
+use crate::parking::messages::within_scan;
 use crate::postgres::{QueryError, SqlSession};
-use crate::relay::joiner::{Joiner, TableProblem};
-use crate::relay::receipts::ReceiptPolicy;
 use crate::status::State;
-use crate::store::definition;
-use crate::store::gaps::{self, Gap};
-use crate::store::parked::within_scan;
-use crate::store::table_list::Watches;
-use crate::units::Lsn;
+use crate::stream::control::{ListChange, TableProblem};
+use crate::stream::window::receipts::ReceiptPolicy;
 
 /// The stored time of the last look must be accurate to well within a day.
 const STORE_TIME_EVERY: Duration = Duration::from_secs(3600);
 
-/// The result of a check of the publication and of the list of tables.
-#[derive(Debug)]
-pub struct TableNews {
-    /// The check began after the WAL had reached this position.
-    pub checked_to: Lsn,
-    pub change: Option<ListChange>,
-    pub problem: TableProblem,
-}
-
-/// A new list, with the tables that are new or have changed.
-#[derive(Debug)]
-pub struct ListChange {
-    pub outbox: Arc<Outbox>,
-    pub tables: Vec<TableFacts>,
-    pub policies: Vec<Arc<ReceiptPolicy>>,
-}
-
 /// Keeps the list of one session up to date.
-pub struct ListWatch {
+pub(crate) struct ListWatch {
     outbox: Arc<Outbox>,
     joiner: Joiner,
     /// The open gaps.
@@ -51,7 +34,7 @@ pub struct ListWatch {
 
 impl ListWatch {
     /// `gaps` must have been read before the session's queues.
-    pub fn new(outbox: Arc<Outbox>, joiner: Joiner, gaps: Vec<Gap>) -> ListWatch {
+    pub(crate) fn new(outbox: Arc<Outbox>, joiner: Joiner, gaps: Vec<Gap>) -> ListWatch {
         joiner.set_tables(outbox.clone());
         ListWatch { outbox, joiner, gaps, gap_checks: 2, stored_at: Instant::now() }
     }

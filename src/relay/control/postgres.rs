@@ -1,25 +1,28 @@
 //! Carries out the control worker's operations on a real server.
 
-use super::database::{
+use super::APPLICATION_NAME;
+use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
+use super::shutdown_watch::ShutdownWatch;
+use crate::database::catalog::fingerprint::StoredFingerprint;
+use crate::database::catalog::lineage::{self, Lineage};
+use crate::database::catalog::{self, DatabaseIdentity, slot, synchronous};
+use crate::database::state::checkpoint::{self, CheckpointOutcome};
+use crate::database::state::receipts::SettledRows;
+use crate::database::state::{leader, shard_layout};
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::names::TableName;
+use crate::parking::messages::{ActionableMessage, ParkedSize, RequestWatch, RetryBatchResults};
+use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::parking::{self, vanished_row};
+use crate::postgres::query::within;
+use crate::postgres::{Connector, QueryError, SqlSession};
+use crate::relay::control::context::ControlContext;
+use crate::relay::control::list_watch::ListWatch;
+use crate::stream::control::TableNews;
+use crate::stream::control::database::{
     Answer, CheckpointLost, ConnectionFailure, ControlDatabase, FingerprintChange, Observation, SynchronousStandbys,
     TableCheck,
 };
-use super::publication_change::{follow, harmless_reason, publication_changed, record_ancestor};
-use super::shutdown_watch::ShutdownWatch;
-use super::{APPLICATION_NAME, ControlContext, ListWatch, TableNews};
-use crate::catalog::fingerprint::StoredFingerprint;
-use crate::catalog::lineage::{self, Lineage};
-use crate::catalog::{self, DatabaseIdentity, slot, synchronous};
-use crate::diagnosis::{Diagnosis, ErrorChainText as _};
-use crate::names::TableName;
-use crate::postgres::query::within;
-use crate::postgres::{Connector, QueryError, SqlSession};
-use crate::relay::vanished_row;
-use crate::store::checkpoint::{self, CheckpointOutcome};
-use crate::store::parked::{self, ActionableMessage, ParkedSize, RequestWatch, RetryBatchResults};
-use crate::store::parked_queues::{OrderingScope, ParkedMessage};
-use crate::store::receipts::SettledRows;
-use crate::store::{leader, shard_layout};
 use crate::units::Lsn;
 
 /// The stores and watches of one session.
@@ -149,7 +152,7 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn parked_size(&self, session: &SqlSession) -> Answer<ParkedSize> {
-        Ok(parked::within_scan(session, parked::size(session, self.slot())).await?)
+        Ok(parking::messages::within_scan(session, parking::messages::size(session, self.slot())).await?)
     }
 
     async fn compare(&self, session: &SqlSession) -> Answer<(CheckpointOutcome, String)> {

@@ -1,15 +1,15 @@
 //! Handles a fingerprint that has changed during a session.
 
-use crate::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference, only_name_differs};
-use crate::catalog::{self, TableFacts, history, renaming};
 use crate::config::Outbox;
+use crate::database::catalog::fingerprint::{PublicationChange, StoredFingerprint, difference, only_name_differs};
+use crate::database::catalog::{self, TableFacts, history, renaming};
+use crate::database::state::table_list::{self, some_of};
+use crate::database::state::{checkpoint, owner};
 use crate::diagnosis::Diagnosis;
+use crate::features::joining::added_entries;
 use crate::names::TableName;
 use crate::postgres::query::within;
 use crate::postgres::{QueryError, SqlSession};
-use crate::store::table_list::{self, some_of};
-use crate::store::{checkpoint, owner};
-use crate::table::added_entries;
 
 /// Updates the checkpoint for the tables that have come or gone. Returns false if rows may be missing.
 pub(super) async fn follow(session: &SqlSession, outbox: &Outbox, recorded: &TableFacts) -> Result<bool, QueryError> {

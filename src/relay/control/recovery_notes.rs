@@ -1,18 +1,18 @@
 //! Keeps the checkpoint's notes up to date, so that a relay can later recover by itself and find phantoms.
 
 use super::table_watch::is_unchanged;
-use crate::catalog::InspectedTable;
-use crate::catalog::history::auto_recovery::RecoveryNote;
 use crate::config::Outbox;
+use crate::database::catalog::InspectedTable;
+use crate::database::state::notes;
+use crate::database::state::receipts::{ReceiptStore, SettledRows};
+use crate::database::state::recovery_note::RecoveryNote;
+use crate::features::evidence::last_row::{self, LastRowWatch};
+use crate::features::phantoms::TopicNoteWriter;
 use crate::postgres::query::within;
 use crate::postgres::{Client, HostList, QueryError};
-use crate::relay::phantoms::TopicNoteWriter;
-use crate::store::notes;
-use crate::store::receipts::{ReceiptStore, SettledRows};
-use crate::table::last_row::{self, LastRowWatch};
 
 /// Writes the notes of one session.
-pub struct RecoveryNoteWriter {
+pub(crate) struct RecoveryNoteWriter {
     /// The note that is still to be written.
     unwritten: Option<RecoveryNote>,
     slot: String,
@@ -21,7 +21,7 @@ pub struct RecoveryNoteWriter {
 }
 
 impl RecoveryNoteWriter {
-    pub fn new(
+    pub(crate) fn new(
         outbox: &Outbox,
         tables: &[InspectedTable],
         mut hosts: HostList,

@@ -6,25 +6,23 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::APPLICATION_NAME;
-use crate::catalog::{DatabaseIdentity, TableFacts, fingerprint};
+use crate::database::catalog::{DatabaseIdentity, TableFacts, fingerprint};
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::{ConnectError, Connector};
 use crate::units::Lsn;
 
-/// The released target of this module's log lines.
-const LOG_TARGET: &str = "walpost::relay::control::fallback_check";
 const CHECK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Compares the fingerprint with the last one that the session has accepted.
-pub struct ReplicationCheck {
+pub(crate) struct ReplicationCheck {
     statement: String,
     /// The checkpoint may have a newer fingerprint, with tables whose gaps the session does not know yet.
     pub(super) accepted: String,
 }
 
 impl ReplicationCheck {
-    pub fn new(version: u32, publication: &str, table: &TableFacts, accepted: String) -> ReplicationCheck {
+    pub(crate) fn new(version: u32, publication: &str, table: &TableFacts, accepted: String) -> ReplicationCheck {
         let expression = fingerprint::expression_for(version, publication, &table.schema, &table.name);
         ReplicationCheck { statement: format!("SELECT {expression}"), accepted }
     }
@@ -47,11 +45,7 @@ impl ReplicationCheck {
             Ok::<bool, ConnectError>(is_streamed && rows == [[Some(self.accepted.clone())]])
         };
         timeout(CHECK_WITHIN, check).await.unwrap_or(Ok(false)).unwrap_or_else(|error| {
-            tracing::debug!(
-                target: LOG_TARGET,
-                error = error.text(),
-                "the publication could not be checked over a replication connection"
-            );
+            tracing::debug!(error = error.text(), "the publication could not be checked over a replication connection");
             false
         })
     }

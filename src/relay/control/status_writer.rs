@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::database::state::leader::{self, LeaderReport};
 use crate::postgres::{Client, QueryError};
 use crate::status::{State, Telemetry};
-use crate::store::leader::{self, LeaderReport};
 
 /// Publishes the state of the leader in its checkpoint, and skips the write if nothing has changed.
-pub struct StatusWriter {
+pub(crate) struct StatusWriter {
     telemetry: Arc<Telemetry>,
     holder: String,
     http: Option<SocketAddr>,
@@ -16,7 +16,7 @@ pub struct StatusWriter {
 }
 
 impl StatusWriter {
-    pub fn new(telemetry: Arc<Telemetry>, holder: &str, http: Option<SocketAddr>) -> StatusWriter {
+    pub(crate) fn new(telemetry: Arc<Telemetry>, holder: &str, http: Option<SocketAddr>) -> StatusWriter {
         StatusWriter { telemetry, holder: holder.to_owned(), http, written: None }
     }
 

@@ -6,22 +6,22 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::catalog::scheduled::INSERT_WHEN_DUE;
-use crate::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
 use crate::config::{AfterPublish, Outbox, Table, TableState};
+use crate::database::catalog::scheduled::INSERT_WHEN_DUE;
+use crate::database::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
+use crate::database::state::interval;
 use crate::diagnosis::Diagnosis;
+use crate::features::predecessor::poller::{MarkProbe, still_running};
 use crate::message::outbox::Field;
 use crate::postgres::{Client, QueryError, query};
-use crate::relay::receipts::ReceiptPolicy;
 use crate::status::{Telemetry, WarningKind};
-use crate::store::interval;
-use crate::table::polling_relay::{MarkProbe, still_running};
+use crate::stream::window::receipts::ReceiptPolicy;
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
 const POLL_EVERY: Duration = Duration::from_secs(4);
 
 /// Watches the tables of one session, in round-robin order.
-pub struct TableWatch {
+pub(crate) struct TableWatch {
     tables: Vec<WatchedTable>,
     next_poll: Instant,
     telemetry: Arc<Telemetry>,
@@ -50,7 +50,7 @@ struct WatchedTable {
 }
 
 impl TableWatch {
-    pub fn new(
+    pub(crate) fn new(
         outbox: &Outbox,
         tables: &[InspectedTable],
         policies: &[Arc<ReceiptPolicy>],

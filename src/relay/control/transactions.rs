@@ -8,15 +8,16 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{ControlConnectionEvent, ControlContext, ReplicationCheck};
-use crate::catalog::{self, DatabaseIdentity, subtransactions};
 use crate::config::{Outbox, WaitUntilVisible};
+use crate::database::catalog::{self, DatabaseIdentity, subtransactions};
+use crate::database::state::checkpoint;
 use crate::diagnosis::ErrorChainText as _;
-use crate::pgoutput::decoder::Subtransactions;
 use crate::postgres::query::{self, ParsedText, within};
 use crate::postgres::{Connector, QueryError, SqlSession};
-use crate::relay::visibility::Snapshot;
-use crate::store::checkpoint;
+use crate::relay::control::context::ControlContext;
+use crate::relay::control::replication_check::ReplicationCheck;
+use crate::stream::control::{ControlConnectionEvent, TransactionQuestion};
+use crate::stream::visibility::Snapshot;
 use crate::units::Lsn;
 
 const APPLICATION_NAME: &str = "walpost visibility";
@@ -24,16 +25,6 @@ const APPLICATION_NAME: &str = "walpost visibility";
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const MAY_BE_CANCELLED_AFTER: Duration = Duration::from_millis(50);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
-
-/// What the relay must know before it can publish a transaction.
-pub enum TransactionQuestion {
-    /// Take a snapshot after this pause, for a transaction that committed at this time.
-    Snapshot(Duration, SystemTime),
-    /// Find out which of these subtransactions were rolled back.
-    RolledBack(Subtransactions),
-    /// Find out whether others have left the outbox tables unchanged since this streamed transaction began.
-    StableTables(u32),
-}
 
 /// Puts the questions to the server whose WAL is streamed.
 pub(super) struct TransactionWorker {

@@ -7,28 +7,34 @@ use tokio::time::Instant;
 use super::blocked::{RETRIES, transient};
 use super::queues::SlowStart;
 use super::{SessionStarter, StartBlocked, StartPlan};
-use crate::catalog::scheduled::{self, ScheduledTable};
-use crate::catalog::{self, Inspection, TableFacts, synchronous};
 use crate::config::TableState;
+use crate::database::catalog::scheduled::{self, ScheduledTable};
+use crate::database::catalog::{self, Inspection, TableFacts, synchronous};
+use crate::database::state::checkpoint::{self, CheckpointWriter};
+use crate::database::state::owner;
+use crate::database::state::receipts::ReceiptStore;
+use crate::database::state::table_list::{self, Watches};
+use crate::features::joining::joiner::Joiner;
+use crate::features::phantoms::TopicNoteWriter;
+use crate::features::predecessor::debezium::connector_watch::ConnectorWatch;
+use crate::features::scheduled::scheduler::Scheduler;
+use crate::parking::gaps::{self, Gap};
+use crate::parking::messages::ParkedStore;
+use crate::parking::queues::ParkedQueues;
+use crate::parking::stranger_tables;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{ConnectError, ErrorKind, QueryError, SqlSession};
-use crate::relay::control::{
-    ConnectorWatch, ControlConnection, ControlContext, ListWatch, RecoveryNoteWriter, ReplicationCheck, Scheduler,
-    StatusWriter, TableWatch,
-};
-use crate::relay::ending::SessionGoal;
-use crate::relay::joiner::Joiner;
-use crate::relay::phantoms::TopicNoteWriter;
-use crate::relay::protocol::PgoutputMode;
-use crate::relay::receipts::{ReceiptIssuer, ReceiptPolicy};
-use crate::relay::session::{KnownTables, SessionStart};
-use crate::store::checkpoint::{self, CheckpointWriter};
-use crate::store::gaps::{self, Gap};
-use crate::store::parked::ParkedStore;
-use crate::store::parked_queues::ParkedQueues;
-use crate::store::receipts::ReceiptStore;
-use crate::store::table_list::{self, Watches};
-use crate::store::{development, owner, stranger_tables};
+use crate::relay::control::context::ControlContext;
+use crate::relay::control::list_watch::ListWatch;
+use crate::relay::control::recovery_notes::RecoveryNoteWriter;
+use crate::relay::control::replication_check::ReplicationCheck;
+use crate::relay::control::status_writer::StatusWriter;
+use crate::relay::control::table_watch::TableWatch;
+use crate::relay::{control, development};
+use crate::stream::session::ending::SessionGoal;
+use crate::stream::session::protocol::PgoutputMode;
+use crate::stream::session::{KnownTables, SessionStart};
+use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
 
 impl SessionStarter {
     pub(super) async fn begin(
@@ -48,8 +54,9 @@ impl SessionStarter {
         let (epoch, confirmed) = self.enter_epoch(&control, &plan, kafka_cluster).await?;
         let waiting = self.outbox.tables_where(|table| matches!(table.state, TableState::Waiting(_)));
         plan.tables.extend(catalog::inspect_tables(&control, version, waiting).await?);
-        let tables =
-            KnownTables::published(&self.outbox, &plan.tables).inspected_at(unpublished_from).after(&plan.take_over);
+        let tables = KnownTables::published(&self.outbox, &plan.tables)
+            .inspected_at(unpublished_from)
+            .after(&plan.take_over.tables, |oid| plan.take_over.resumes_at(oid));
 
         let slow_start = SlowStart::of(self);
         let opening = self.open_stores(&control, &plan, &tables, epoch);
@@ -67,7 +74,7 @@ impl SessionStarter {
             stream,
             protocol,
             has_synchronous_standbys: synchronous::standbys(&control).await?.are_configured(),
-            control: ControlConnection::start(self.connector.clone(), control, context),
+            control: control::start(self.connector.clone(), control, context),
             epoch: epoch.unsigned_abs(),
             clock_ahead_ms,
             confirmed,

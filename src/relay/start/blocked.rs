@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::catalog::history::ResumeVerdict;
-use crate::catalog::synchronous;
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::catalog::synchronous;
+use crate::database::state::shard_layout::ShardLayout;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::postgres::error::may_pass;
 use crate::postgres::{ConnectError, Connector, ErrorKind, QueryError, grants_command};
-use crate::relay::condition::COMMITS_WAIT;
 use crate::relay::control;
 use crate::status::State;
-use crate::store::shard_layout::ShardLayout;
+use crate::stream::session::condition::COMMITS_WAIT;
 use crate::units::Lsn;
 
 pub(super) const RETRIES: &str = "no action is needed, because walpost retries automatically";

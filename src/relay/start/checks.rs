@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::blocked::{StartBlocked, misconfigured};
-use crate::catalog::{Inspection, RelationKind, columns, exposure, slot};
 use crate::config::Outbox;
+use crate::database::catalog::{Inspection, RelationKind, columns, exposure, slot};
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{QueryError, SqlSession};
 

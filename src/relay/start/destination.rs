@@ -1,8 +1,8 @@
 //! Keeps a relay from publishing where it should not: from a copy of the database, or without its predecessor's settings.
 
 use super::{SessionStarter, StartBlocked};
+use crate::database::state::{definition, hosts};
 use crate::postgres::{Client, ConnectError};
-use crate::store::{definition, hosts};
 
 impl SessionStarter {
     /// This precedes every step that stores or publishes anything. It also precedes the state `standby`, so that a

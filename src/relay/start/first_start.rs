@@ -2,11 +2,11 @@
 
 use super::blocked::start_position;
 use super::{SessionStarter, StartBlocked};
-use crate::catalog::Inspection;
+use crate::database::catalog::Inspection;
 use crate::diagnosis::Diagnosis;
+use crate::features::recovery::new_tables;
 use crate::postgres::{Client, ErrorKind};
 use crate::relay::first_start::FirstStart;
-use crate::store::new_tables;
 
 impl SessionStarter {
     /// Fails while the rows from before the slot are neither published nor given up. A sharded outbox has no `inspection`.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::SessionStarter;
+use crate::parking::messages::ParkedStore;
+use crate::parking::queues::ParkedQueues;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::Stream;
 use crate::postgres::{Client, QueryError};
-use crate::relay::session::KnownTables;
 use crate::status::{State, Telemetry};
-use crate::store::parked::ParkedStore;
-use crate::store::parked_queues::ParkedQueues;
+use crate::stream::session::KnownTables;
 use crate::units::Lsn;
 
 const STATUS_EVERY: Duration = Duration::from_secs(1);

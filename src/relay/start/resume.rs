@@ -3,12 +3,12 @@
 use tokio::time::Instant;
 
 use super::{SessionStarter, StartPlan};
-use crate::catalog::Inspection;
-use crate::catalog::history::ResumeVerdict;
+use crate::database::catalog::Inspection;
+use crate::database::catalog::history::ResumeVerdict;
+use crate::database::state::checkpoint::{self, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
+use crate::database::state::epoch;
 use crate::postgres::{QueryError, SqlSession};
 use crate::relay::resume_state::AcquiredSlot;
-use crate::store::checkpoint::{self, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
-use crate::store::epoch;
 use crate::units::Lsn;
 
 impl SessionStarter {

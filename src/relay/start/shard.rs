@@ -2,11 +2,11 @@
 
 use super::blocked::{StartBlocked, slot_in_use};
 use crate::config::Outbox;
+use crate::database::state::shard_layout::{ShardLayout, ShardRelayNextStep, ShardState};
+use crate::database::state::shards;
 use crate::diagnosis::Diagnosis;
+use crate::features::shards::closing::{self, CloseOutcome};
 use crate::postgres::Client;
-use crate::store::closing::{self, CloseOutcome};
-use crate::store::shard_layout::{ShardLayout, ShardRelayNextStep, ShardState};
-use crate::store::shards;
 use crate::units::{Lsn, counted};
 
 /// Returns a position if the slot's last row is already in the WAL, so that the slot must be read only up to that

@@ -5,10 +5,10 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{SessionStarter, StartBlocked, slot_in_use};
-use crate::catalog::slot;
+use crate::database::catalog::slot;
+use crate::database::state::leader;
+use crate::database::state::table_list::Watches;
 use crate::postgres::{QueryError, SqlSession, query};
-use crate::store::leader;
-use crate::store::table_list::Watches;
 
 /// A full inspection at this interval shows whether the standby could take over.
 const INSPECT_EVERY: Duration = Duration::from_secs(60);

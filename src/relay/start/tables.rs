@@ -1,20 +1,19 @@
 //! The steps of a session's start that concern each table: warning about its columns, and storing its definition.
 
 use super::{SessionStarter, StartBlocked, StartWarning};
-use crate::catalog::checkpoint::{Checkpoint, HoldingCommand};
-use crate::catalog::{self, InspectedTable, Inspection, columns};
 use crate::config::{Outbox, TableState};
+use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
+use crate::database::catalog::{self, InspectedTable, Inspection, columns};
+use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
+use crate::database::state::table_list::Watches;
+use crate::database::state::{definition, interval};
 use crate::diagnosis::ErrorChainText as _;
+use crate::features::joining::joiner::JoinAttempts;
+use crate::features::predecessor::continuity::TopicGate;
+use crate::features::predecessor::poller::unmarked_rows;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError};
-use crate::relay::continuity::TopicGate;
-use crate::relay::joiner::JoinAttempts;
 use crate::status::WarningKind;
-use crate::store::definition;
-use crate::store::interval;
-use crate::store::pre_slot_rows::{self, SlotCreationSnapshot};
-use crate::store::table_list::Watches;
-use crate::table::polling_relay::unmarked_rows;
 
 impl SessionStarter {
     /// Logs the warnings about each table. Of the matches of a pattern, only the first is checked.
@@ -132,7 +131,7 @@ impl SessionStarter {
                 definition::topic_refusal(client, &self.outbox.reference_table(), inspection.table()).await?.is_some();
             let is_first = was_refused || inspection.checkpoint.as_ref().is_none_or(Checkpoint::is_unused);
             self.topic_gate =
-                is_first.then(|| TopicGate::new(self.outbox.settings(), Some(self.connector.clone()), was_refused));
+                is_first.then(|| TopicGate::shared(self.outbox.settings(), Some(self.connector.clone()), was_refused));
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use walpost::catalog::checkpoint::{Checkpoint, HoldingCommand, LastHolderState};
-use walpost::catalog::history::auto_recovery::{self, RecoveryRefusal, Surroundings};
+use walpost::database::catalog::checkpoint::{Checkpoint, HoldingCommand, LastHolderState};
+use walpost::features::recovery::auto_recovery::{self, RecoveryRefusal, Surroundings};
 use walpost::status::State as RelayState;
 use walpost::units::Lsn;
 

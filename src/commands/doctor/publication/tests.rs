@@ -1,8 +1,8 @@
 use super::super::CheckSeverity::{self, Fail, Ok, Skip, Warn};
 use super::*;
-use crate::catalog::setup_plan::{self, CurrentState, DesiredState};
-use crate::catalog::{PublishedTable, RelationName};
 use crate::config::Preset;
+use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState};
+use crate::database::catalog::{PublishedTable, RelationName};
 use crate::names::TableName;
 
 fn table() -> TableFacts {

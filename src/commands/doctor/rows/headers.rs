@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::TableSample;
-use crate::catalog::row_moves::used_columns;
 use crate::commands::doctor::CheckResult;
 use crate::config::Preset;
+use crate::database::catalog::row_moves::used_columns;
 use crate::message::outbox::{Field, QuotedBytes, plain_name};
 use crate::names::quote_ident;
 

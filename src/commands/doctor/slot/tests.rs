@@ -1,9 +1,9 @@
 use super::super::CheckSeverity::{self, Fail, Ok, Warn};
 use super::*;
-use crate::catalog::DatabaseIdentity;
-use crate::catalog::checkpoint::Checkpoint;
-use crate::catalog::server::ServerSetting;
 use crate::config::Settings;
+use crate::database::catalog::DatabaseIdentity;
+use crate::database::catalog::checkpoint::Checkpoint;
+use crate::database::catalog::server::ServerSetting;
 use crate::units::Lsn;
 
 const HISTORY: &str = "7300000000000000001";

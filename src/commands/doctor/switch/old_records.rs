@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use crate::commands::doctor::rows::{SampledRow, TableSample};
-use crate::commands::tail::records::{ExpectedRecord, matching};
 use crate::diagnosis::Diagnosis;
+use crate::features::predecessor::continuity::compare::is_own;
+use crate::features::predecessor::poller::matching::{self, ExpectedRecord};
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::kafka::reading::sample::{self, SampleSize, TopicSampler};
 use crate::message::outbox::{OutboxMessage, last_part};
 use crate::message::router::Record;
-use crate::relay::continuity::compare::is_own;
 
 const SEARCH_TIME: Duration = Duration::from_secs(15);
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,17 +1,17 @@
 //! Compares the settings with the way in which a polling relay seems to track its progress, and says if that is unknown.
 
 use super::NAME;
-use crate::catalog::{TableFacts, columns};
 use crate::commands::doctor::CheckResult;
 use crate::commands::doctor::rows::{self, TableSample};
 use crate::config::{AfterPublish, Preset, Table};
+use crate::database::catalog::{TableFacts, columns};
+use crate::database::state::checkpoint;
+use crate::features::evidence::last_row::LastRowWatch;
+use crate::features::predecessor::continuity::compare::is_own;
+use crate::features::predecessor::poller::infer_marks::PollerMarks;
 use crate::kafka::reading::sample::{SampleSize, TopicSampler};
 use crate::message::outbox::PublishedMark;
 use crate::postgres::SqlSession;
-use crate::relay::continuity::compare::is_own;
-use crate::store::checkpoint;
-use crate::table::last_row::LastRowWatch;
-use crate::table::poller_marks::PollerMarks;
 
 /// This many topics are searched for the records of another producer.
 const TOPICS_MAX: usize = 3;

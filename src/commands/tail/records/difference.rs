@@ -5,10 +5,10 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::ExpectedRecord;
+use crate::features::predecessor::continuity::compare::is_of_debezium;
+use crate::features::predecessor::poller::matching::ExpectedRecord;
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::outbox::{EscapedText, QuotedBytes};
-use crate::relay::continuity::compare::is_of_debezium;
 
 /// The number of bytes that are shown before the first differing byte.
 const CONTEXT_BYTES: usize = 20;

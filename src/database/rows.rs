@@ -1,0 +1,10 @@
+//! Reads the rows of the user's outbox tables, for the features and the commands. The stream needs none of this.
+
+pub(crate) mod creation_time;
+pub mod criteria;
+pub(crate) mod merged_rows;
+pub(crate) mod order;
+pub(crate) mod newest_rows;
+pub mod reader;
+pub mod scans;
+pub mod selection;

@@ -1,0 +1,89 @@
+//! Recognizes in SQL the rows whose messages are parked or listed in `walpost.unsent_messages`.
+//!
+//! A mistake has different consequences in each direction. For cleanup, an entry protects every row that it may refer
+//! to, so an entry without a usable [identity](crate::message::identity) protects all rows with its message id. For a
+//! replay or a recovery, an entry omits only the row that it certainly refers to.
+
+use crate::database::state::checkpoint::COMPARABLE;
+use crate::features::evidence::InspectedOutbox;
+use crate::message::outbox::{Field, FieldReader};
+use crate::names::quote_literal;
+use crate::sql::fill;
+
+/// A reason why a message is not in its topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UnsentKind {
+    Parked,
+    /// The message was skipped or sent as a dead letter, so its row may be the only complete copy.
+    Withheld,
+    Discarded,
+}
+
+impl InspectedOutbox {
+    /// Returns a query for the message id and the identity of each such message.
+    fn entries(&self, kinds: &[UnsentKind]) -> String {
+        let outbox = quote_literal(&self.name);
+        let unsent = |operator| fill(statement!(unsent, unsent), &[("outbox_name", &outbox), ("is_like", operator)]);
+        let queries = kinds.iter().map(|kind| match kind {
+            UnsentKind::Parked => statement!(unsent, parked).to_owned(),
+            UnsentKind::Withheld => unsent("<>"),
+            UnsentKind::Discarded => unsent("="),
+        });
+        fill(statement!(unsent, entries), &[("queries", &queries.collect::<Vec<_>>().join(" UNION ALL "))])
+    }
+
+    fn matching(&self, statement: &str, kinds: &[UnsentKind], words: &[(&str, &str)]) -> String {
+        let key =
+            self.digest(&self.identity.names()).map_or("NULL::text".to_owned(), |key| format!("encode({key}, 'hex')"));
+        let own = [
+            ("entries", &*self.entries(kinds)),
+            ("row_key", &key),
+            ("outbox_name", &quote_literal(&self.name)),
+            ("outbox_oid", &format!("{}::oid", self.table.oid)),
+            ("signature", &quote_literal(&serde_json::json!(self.identity.signature()).to_string())),
+        ];
+        fill(statement, &[&own, words].concat())
+    }
+
+    /// Returns an SQL condition that is true if the row's message may be one of these kinds.
+    pub(crate) fn may_be_unsent(&self, kinds: &[UnsentKind]) -> String {
+        // A row is parked under its `id` if it lacks the column of the message id, and the settings may have changed.
+        let relation = self.table.relation();
+        let earlier = self.earlier_message_ids.iter().filter_map(|name| FieldReader::named(&relation, name).ok()?);
+        let current = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.mapping.found(field));
+        let readers = current.flat_map(FieldReader::alternatives).cloned().chain(earlier);
+        let mut ids: Vec<String> = readers.filter_map(|id| self.mapping.with_server(id).sql()).collect();
+        ids.sort();
+        ids.dedup();
+        let by_id = ids.iter().map(|id| self.matching(statement!(unsent, has_message_id), kinds, &[("row_id", id)]));
+        let conditions: Vec<String> = by_id.chain([self.matching(statement!(unsent, has_key), kinds, &[])]).collect();
+        format!("(({}) IS TRUE)", conditions.join(" OR "))
+    }
+
+    /// Returns an SQL condition that is true if the row's message certainly is one of these kinds.
+    pub(crate) fn is_unsent(&self, kinds: &[UnsentKind]) -> String {
+        self.is_listed(kinds, "false")
+    }
+
+    /// Returns an SQL condition that is true if the row's message was discarded, even if cleanup has marked the row since.
+    pub(crate) fn is_discarded(&self) -> String {
+        let is_marked = self.mapping.mark().map_or("false".to_owned(), |mark| format!("{} IS NOT NULL", mark.value));
+        self.is_listed(&[UnsentKind::Discarded], &is_marked)
+    }
+
+    fn is_listed(&self, kinds: &[UnsentKind], is_exempt: &str) -> String {
+        if !self.identity.is_unique {
+            return "false".to_owned();
+        }
+        self.matching(
+            statement!(unsent, is_row),
+            kinds,
+            &[("comparable", &COMPARABLE.to_string()), ("is_exempt", is_exempt)],
+        )
+    }
+
+    /// Returns a query for whether there is any message of these kinds.
+    pub(crate) fn has_unsent(&self, kinds: &[UnsentKind]) -> String {
+        format!("SELECT EXISTS (SELECT FROM {})", self.entries(kinds))
+    }
+}

@@ -1,0 +1,296 @@
+//! Finds the traces of a polling relay in a table: its marks, and the rows that it has left. These only lead to advice, so
+//! a table that cannot be read quickly is assumed to have none.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use crate::config::{AfterPublish, Outbox, Table};
+use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
+use crate::database::catalog::scheduled::INSERT_WHEN_DUE;
+use crate::database::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
+use crate::database::rows::newest_rows;
+use crate::database::state::{interval, pre_slot_rows, shard_layout};
+use crate::diagnosis::Diagnosis;
+use crate::features::predecessor::poller::infer_marks::{WAITING, status_column};
+use crate::message::outbox::{Field, Mapping, QuotedBytes, is_ahead, is_schedule, plain_name};
+use crate::names::{TableName, quote_ident};
+use crate::pgoutput::oid::INTEGERS;
+use crate::postgres::{Client, QueryError, query};
+use crate::sql::fill;
+use crate::units::counted;
+
+pub(crate) mod infer_marks;
+pub mod marks;
+pub(crate) mod matching;
+pub(crate) mod polled_rows;
+
+const QUICKLY: &str = "SET LOCAL statement_timeout = '2s'; SET LOCAL lock_timeout = '200ms'";
+
+/// Returns a diagnosis if the switch from a polling relay lacks its backfill.
+pub(crate) async fn skipped_backfill(
+    client: &Client,
+    outbox: &Outbox,
+    checkpoint: Option<&Checkpoint>,
+    tables: &[InspectedTable],
+) -> Option<Diagnosis> {
+    let checkpoint = checkpoint.filter(|it| it.is_unused() && !it.was_set_by(HoldingCommand::Backfill))?;
+    if !can_backfill(outbox, tables) || outbox.skip_marked_rows || outbox.is_development {
+        return None;
+    }
+    let is_sharded = shard_layout::read(client, outbox.postgres.outbox_name()).await.ok()?.is_divided();
+    for inspected in tables {
+        // The relay of another shard may have marked these rows.
+        let may_be_own = is_sharded && inspected.table.own.after_publish == AfterPublish::Mark;
+        if !may_be_own && has_marked_rows(client, inspected, checkpoint).await == Some(true) {
+            return Some(Diagnosis::new(
+                format!(
+                    "rows of {} have been marked as published since `walpost setup`, probably by a polling relay. \
+                     walpost would publish them again",
+                    inspected.facts.sql()
+                ),
+                "stop the polling relay, and run `walpost backfill --where-unpublished`, even if no unmarked row is left",
+            ));
+        }
+    }
+    None
+}
+
+/// A backfill must be able to identify the unpublished rows of every table, and would give up the slot's logical messages.
+pub(crate) fn can_backfill(outbox: &Outbox, tables: &[InspectedTable]) -> bool {
+    let shows_progress = |InspectedTable { table, facts, .. }: &InspectedTable| {
+        pre_slot_rows::mark(table, facts).is_some() || pre_slot_rows::is_queue(table, facts)
+    };
+    outbox.messages.prefix.is_none() && tables.iter().all(shows_progress)
+}
+
+/// Counts the rows of a queue that pass a row filter, up to a bound.
+pub(crate) async fn queue_length(client: &Client, facts: &TableFacts, row_filter: Option<&str>) -> Option<i64> {
+    let name = facts.sql();
+    let words = [("outbox_messages", name.as_str()), ("row_filter", row_filter.unwrap_or("true"))];
+    let statement = fill(statement!(polling_relay, queue_length), &words);
+    query::read(client, &name).one_with(QUICKLY, &statement, &[]).await.ok()
+}
+
+async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint: &Checkpoint) -> Option<bool> {
+    let InspectedTable { table, facts, .. } = inspected;
+    let mapping = columns::mapping(table, facts).ok()?;
+    let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
+    let mut terms = vec![
+        format!("{} IS NOT NULL", mark.value),
+        crate::database::rows::selection::written_since(checkpoint.horizon?),
+    ];
+    let first_id = interval::read(client, table, facts, &mapping).await.ok()?.and_then(|interval| interval.first_id);
+    let order = first_id.as_ref().map(|(id, _)| format!("ORDER BY {}", quote_ident(id))).unwrap_or_default();
+    terms.extend(first_id.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))));
+    let before_slot = pre_slot_rows::read(client, &checkpoint.slot_name, facts.oid).await.ok()?;
+    terms.extend(before_slot.map(|before_slot| format!("NOT ({})", before_slot.condition())));
+    let name = facts.sql();
+    // The order keeps the planner from scanning the table from its oldest row.
+    let statement = format!(
+        "SELECT count(*) > 0 FROM (SELECT FROM {name} WHERE ({}) {order} LIMIT 1) marked",
+        terms.join(") AND (")
+    );
+    query::read(client, &name).one_with("SET LOCAL statement_timeout = '5s'", &statement, &[]).await.ok()
+}
+
+/// Looks for marks among the newest rows of a table.
+#[derive(Clone, Debug)]
+pub(crate) struct MarkProbe {
+    table: String,
+    newest_rows: String,
+    /// The next look ignores the marks of transactions before this one.
+    since: Option<u64>,
+}
+
+impl MarkProbe {
+    /// Returns `None` if the table has no mark, or if its rows are marked from the start.
+    pub(crate) fn of(table: &Table, facts: &TableFacts) -> Option<MarkProbe> {
+        let mapping = columns::mapping(table, facts).ok()?;
+        let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
+        let newest_rows = newest_rows::query(facts, &mapping, &format!("xmin, {} IS NOT NULL AS marked", mark.value));
+        Some(MarkProbe { table: facts.sql(), newest_rows, since: None })
+    }
+
+    /// Returns whether a row was marked since the previous look, or at any time if this is the first.
+    pub(crate) async fn look(&mut self, client: &Client) -> Option<bool> {
+        let is_new = self.since.map_or("true".to_owned(), crate::database::rows::selection::written_since);
+        let words = [("is_marked", &*format!("marked AND {is_new}")), ("newest_rows", &self.newest_rows)];
+        let statement = fill(statement!(polling_relay, has_marks), &words);
+        let (has_marks, next): (bool, String) =
+            query::read(client, &self.table).one_with(QUICKLY, &statement, &[]).await.ok()?;
+        self.since = next.parse().ok();
+        Some(has_marks)
+    }
+
+    /// Makes the next look ignore all marks that exist now. This does not read the table.
+    pub(crate) async fn skip_existing(&mut self, client: &Client) -> Result<(), QueryError> {
+        let next: String =
+            query::read(client, "the snapshot").one(statement!(polling_relay, next_transaction), &[]).await?;
+        self.since = next.parse().ok();
+        Ok(())
+    }
+}
+
+/// Describes the marks or deletions of another program while walpost is streaming.
+pub(crate) fn still_running(table: &str) -> Diagnosis {
+    Diagnosis::new(
+        format!(
+            "another program marks the new rows of {table} as published, or deletes them. If it is a polling relay, \
+             events are published twice"
+        ),
+        "stop that relay, and disable whatever restarts it",
+    )
+}
+
+/// Proposes `after_publish = "mark"` if a polling relay has marked recent rows, and that setting was not given.
+pub(crate) async fn unmarked_rows(client: &Client, outbox: &Outbox) -> Option<Diagnosis> {
+    if outbox.record_settings.own.is_given("after_publish") {
+        return None;
+    }
+    for table in outbox.sample_tables().iter().filter(|table| table.own.after_publish == AfterPublish::Keep) {
+        let lookup = catalog::table(client, &TableName::parse(&table.own.name).ok()?).await.ok()?;
+        let Some(facts) = lookup.found() else { continue };
+        let Some(mut probe) = MarkProbe::of(table, facts) else { continue };
+        if probe.look(client).await == Some(true) {
+            let column = quote_ident(&pre_slot_rows::mark(table, facts)?.column);
+            return Some(Diagnosis::new(
+                format!(
+                    "earlier rows of {} are marked in {column}, but walpost will not mark new ones, so an alert or a \
+                     cleanup job that reads this column stops working",
+                    facts.sql()
+                ),
+                "set after_publish = \"mark\", or set it to \"keep\" if nothing reads the column",
+            ));
+        }
+    }
+    None
+}
+
+/// The columns by which a polling relay decides when to send a row, as indexes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RetryColumns {
+    pub due: Option<usize>,
+    /// The number of failed attempts.
+    pub attempts: Option<usize>,
+    /// The time at which the relay gave up.
+    failed_at: Option<usize>,
+    /// The text of the last error.
+    error: Option<usize>,
+}
+
+impl RetryColumns {
+    pub(crate) fn of(table: &TableFacts, mapping: &Mapping) -> RetryColumns {
+        const ATTEMPTS: [&str; 10] = [
+            "attempt",
+            "retry",
+            "failurecount",
+            "errorcount",
+            "attempts",
+            "attemptcount",
+            "retries",
+            "retrycount",
+            "tries",
+            "failures",
+        ];
+        const FAILED_AT: [&str; 4] = ["failedat", "deadat", "deadletteredat", "abandonedat"];
+        const ERROR: [&str; 4] = ["lasterror", "error", "errormessage", "failurereason"];
+        let named = |names: &[&str]| table.columns.iter().position(|it| names.contains(&&*plain_name(&it.name)));
+        let mark = mapping.mark().map(|mark| &mark.column);
+        let schedule = table.columns.iter().position(|it| is_schedule(&it.name) && Some(&it.name) != mark);
+        RetryColumns {
+            due: mapping.column(Field::AvailableAt).or(schedule),
+            attempts: named(&ATTEMPTS).filter(|index| INTEGERS.contains(&table.columns[*index].value_type_oid)),
+            failed_at: named(&FAILED_AT),
+            error: named(&ERROR),
+        }
+    }
+}
+
+/// The numbers of unmarked rows that a polling relay may be holding back, and that a backfill publishes at once.
+#[derive(Debug, Default)]
+pub(crate) struct IneligibleRows {
+    due_column: String,
+    /// The rows that are not yet due, and have not failed.
+    pub scheduled: u64,
+    /// The rows that wait for another attempt, or that the relay has given up on.
+    failed: u64,
+    /// The columns that show these failures.
+    failure_columns: Vec<String>,
+    /// The rows with each value of the status column, if there is one.
+    statuses: BTreeMap<String, u64>,
+}
+
+impl IneligibleRows {
+    pub(crate) async fn count(client: &Client, table: &Table, facts: &TableFacts) -> Option<IneligibleRows> {
+        let mapping = columns::mapping(table, facts).ok()?;
+        let mark = mapping.mark();
+        if mark.is_none() && !pre_slot_rows::is_queue(table, facts) {
+            return None;
+        }
+        let RetryColumns { due, attempts, failed_at, error } = RetryColumns::of(facts, &mapping);
+        let name = |index: usize| quote_ident(&facts.columns[index].name);
+        let failures = [
+            attempts.map(|index| name(index) + " > 0"),
+            failed_at.map(|index| name(index) + " IS NOT NULL"),
+            error.map(|index| name(index) + "::text NOT IN ('', 'false', '0')"),
+        ];
+        let failure_columns = [attempts, failed_at, error].into_iter().flatten().map(name).collect();
+        let has_failed = Vec::from_iter(failures.into_iter().flatten().chain(["false".to_owned()])).join(" OR ");
+        let due_column = due.map_or("NULL".to_owned(), name);
+        let status = match mark {
+            Some(mark) if mark.is_status() => quote_ident(&mark.column),
+            _ => status_column(facts).map_or("NULL".to_owned(), |column| quote_ident(&column.name)),
+        };
+        let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
+        let is_unmarked = format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value));
+        let table_name = facts.sql();
+        let words = [
+            ("row_due", &*due_column),
+            ("has_failed", &has_failed),
+            ("row_status", &status),
+            ("outbox_messages", &table_name),
+            ("is_unmarked", &is_unmarked),
+        ];
+        let statement = fill(statement!(polling_relay, unmarked), &words);
+        let groups: Vec<(Option<String>, bool, Option<String>, i64)> = query::read(client, &table_name)
+            .all_with("SET LOCAL statement_timeout = '10s'", &statement, &[])
+            .await
+            .ok()?;
+        let mut ineligible = IneligibleRows { due_column, failure_columns, ..IneligibleRows::default() };
+        for (due, has_failed, status, rows) in groups {
+            let rows = rows.unsigned_abs();
+            if has_failed {
+                ineligible.failed += rows;
+            } else if due.is_some_and(|due| is_ahead(due.as_bytes(), SystemTime::now())) {
+                ineligible.scheduled += rows;
+            }
+            if let Some(status) = status {
+                *ineligible.statuses.entry(status).or_default() += rows;
+            }
+        }
+        Some(ineligible)
+    }
+
+    /// Describes the rows that the polling relay has failed to send or may have set aside.
+    pub(crate) fn failures(&self) -> Vec<Diagnosis> {
+        const STATUSES_SHOWN: usize = 5;
+        let remedy = "mark or delete the rows that must not be sent";
+        let mut kinds = Vec::new();
+        if self.failed > 0 {
+            let rows = counted(self.failed, "row");
+            let columns = self.failure_columns.join(" or ");
+            kinds.push(format!("according to {columns}, the polling relay has given up on or failed to send {rows}"));
+        }
+        let unusual = self.statuses.iter().filter(|(status, _)| !WAITING.contains(&&*status.to_lowercase()));
+        kinds.extend(unusual.take(STATUSES_SHOWN).map(|(status, rows)| {
+            format!("the status is {} for {}", QuotedBytes(status.as_bytes()), counted(*rows, "unmarked row"))
+        }));
+        kinds.into_iter().map(|kind| Diagnosis::new(kind + ", which the backfill publishes at once", remedy)).collect()
+    }
+
+    /// Describes the scheduled rows, if there are any.
+    pub(crate) fn schedule(&self) -> Option<Diagnosis> {
+        let reason = format!("{} lies in the future for {}", self.due_column, counted(self.scheduled, "unmarked row"));
+        (self.scheduled > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
+    }
+}

@@ -1,0 +1,231 @@
+//! The control connection: an SQL session that stays open beside the stream, on a task of its own.
+//!
+//! It commits confirmed positions to `walpost.checkpoint`, watches the slot, and is the first to hear that the server
+//! shuts down. Losing it never disturbs the stream: it reconnects automatically. Requests go in and events come out
+//! through channels, so the relay's loop never waits for SQL.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use crate::config::Outbox;
+use crate::database::catalog::lineage::Lineage;
+use crate::database::catalog::synchronous::SynchronousStandbys;
+use crate::database::catalog::{TableFacts, slot};
+use crate::diagnosis::Diagnosis;
+use crate::names::TableName;
+use crate::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
+use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::pgoutput::decoder::Subtransactions;
+use crate::status::State;
+use crate::stream::visibility::Snapshot;
+use crate::stream::window::receipts::ReceiptPolicy;
+use crate::units::Lsn;
+
+pub mod database;
+mod worker;
+
+pub use worker::ControlWorker;
+
+/// A graceful stop waits at most this long for the sign-off.
+const SIGN_OFF_WITHIN: Duration = Duration::from_secs(3);
+/// After this time, the relay switches the protocol without a reservation.
+const RESERVE_WITHIN: Duration = Duration::from_secs(3);
+
+/// A request from the main loop to the control connection.
+pub enum ControlConnectionRequest {
+    /// Commit this position. It replaces an earlier one that is still waiting.
+    Checkpoint(Lsn),
+    /// The stream has reached this position, so a server with less WAL must be a different one.
+    Received(Lsn),
+    /// Ask about transactions. This request does not wait for the others.
+    Ask(TransactionQuestion),
+    /// Park these messages, in this order.
+    Park(Vec<ParkedMessage>),
+    /// Check whether the publication still matches the checkpoint.
+    CheckPublication,
+    /// Look up the relation with this OID.
+    Identify(u32),
+    /// Record that events were streamed as rows of this table. The response is
+    /// [`ControlConnectionEvent::PublicationChanged`].
+    RecordAncestor(TableName),
+    /// Check for parked messages to retry or discard. Those of `skipped_topics` are not retried.
+    FindResolved { skipped_topics: Vec<String> },
+    /// Count the parked messages. The response is [`ControlConnectionEvent::ParkedSize`].
+    CountParked,
+    /// Store the outcome of a round of retries.
+    Settle(RetryBatchResults),
+    /// Record that nothing is in flight, and end the task.
+    SignOff,
+    /// Keep standbys from taking the slot until this connection closes. No later request is carried out.
+    ReserveSlot,
+}
+
+/// A result or an observation that the control connection reports to the main loop.
+#[derive(Debug)]
+pub enum ControlConnectionEvent {
+    /// This position may be confirmed. It is committed in `walpost.checkpoint`.
+    Checkpointed(Lsn),
+    /// Nothing may be confirmed any more: rows may be missing from the stream.
+    PublicationChanged(Diagnosis),
+    /// The response to [`ControlConnectionRequest::CheckPublication`] if nothing has changed.
+    PublicationUnchanged,
+    /// A check of the publication has passed. This precedes the response to that check.
+    Tables(TableNews),
+    /// The answer to [`ControlConnectionRequest::Identify`].
+    Identified(u32, Lineage),
+    /// The checkpoint is gone, or belongs to another process now.
+    CheckpointLost(String),
+    /// A routine change in the database requires a new session.
+    Outdated(String),
+    /// The server is shutting down, and the relay must not delay it.
+    ServerStopping(String),
+    /// The messages of the oldest [`ControlConnectionRequest::Park`] were committed before `flushed`. `added`
+    /// excludes messages that were already in the table.
+    Parked {
+        added: ParkedSize,
+        flushed: Lsn,
+    },
+    /// The messages of the oldest [`ControlConnectionRequest::Park`] must stay in the WAL, because one would be lost.
+    NotParked(Diagnosis),
+    /// The size of the parked table. It is read after a lost response, because a repeated statement reports too small a
+    /// change.
+    ParkedSize(ParkedSize),
+    /// The answer to [`ControlConnectionRequest::FindResolved`].
+    Resolved(Vec<ActionableMessage>),
+    /// The oldest [`ControlConnectionRequest::Settle`] is committed. It removed `gone`, and left the queues in
+    /// `empty` without messages.
+    Settled {
+        gone: ParkedSize,
+        empty: Vec<OrderingScope>,
+    },
+    /// The current state of the slot, or None if it no longer exists.
+    Slot(Option<Box<slot::SlotFacts>>),
+    /// New events may have committed before this position.
+    EventsWritten(Lsn),
+    /// A command is waiting for the checkpoint to advance.
+    CheckpointAwaited,
+    /// A new shard layout has taken over, and the slot sends nothing that committed after this position.
+    Closes(Lsn),
+    /// The standbys for which commits on this server wait.
+    Synchronous(SynchronousStandbys),
+    /// The planner's estimate of the table's rows, or None if the table was never analyzed.
+    Rows(Option<f64>),
+    /// The answer to [`ControlConnectionRequest::ReserveSlot`].
+    SlotReserved,
+    /// The answer to [`TransactionQuestion::Snapshot`], or the reason why there is none.
+    Snapshot(Result<Snapshot, String>),
+    /// The answer to [`TransactionQuestion::RolledBack`], or the reason why there is none.
+    RolledBack(Result<BTreeSet<u32>, String>),
+    /// The answer to [`TransactionQuestion::StableTables`], or the reason why there is none.
+    StableTables(Result<bool, String>),
+    Connected,
+    Disconnected(String),
+}
+
+/// What the relay must know before it can publish a transaction.
+pub enum TransactionQuestion {
+    /// Take a snapshot after this pause, for a transaction that committed at this time.
+    Snapshot(Duration, SystemTime),
+    /// Find out which of these subtransactions were rolled back.
+    RolledBack(Subtransactions),
+    /// Find out whether others have left the outbox tables unchanged since this streamed transaction began.
+    StableTables(u32),
+}
+
+/// The result of a check of the publication and of the list of tables.
+#[derive(Debug)]
+pub struct TableNews {
+    /// The check began after the WAL had reached this position.
+    pub checked_to: Lsn,
+    pub change: Option<ListChange>,
+    pub problem: TableProblem,
+}
+
+/// A new list, with the tables that are new or have changed.
+#[derive(Debug)]
+pub struct ListChange {
+    pub outbox: Arc<Outbox>,
+    pub tables: Vec<TableFacts>,
+    pub policies: Vec<Arc<ReceiptPolicy>>,
+}
+
+/// The reason why some tables are not streamed, with the state that reports it.
+pub type TableProblem = Option<(State, Diagnosis)>;
+
+/// The main loop's handle to the task that runs the control connection. Dropping the handle ends the task.
+pub struct ControlConnection {
+    requests: mpsc::UnboundedSender<ControlConnectionRequest>,
+    events: mpsc::UnboundedReceiver<ControlConnectionEvent>,
+    /// The questions about transactions, if they have their own connection.
+    questions: Option<mpsc::UnboundedSender<TransactionQuestion>>,
+    task: JoinHandle<()>,
+}
+
+impl ControlConnection {
+    /// Starts the task that `worker` returns. The relay gives it a real server, and the simulation a simulated one.
+    pub fn over<F>(
+        worker: impl FnOnce(
+            mpsc::UnboundedReceiver<ControlConnectionRequest>,
+            mpsc::UnboundedSender<ControlConnectionEvent>,
+        ) -> F,
+    ) -> ControlConnection
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let (requests, received) = mpsc::unbounded_channel();
+        let (sender, events) = mpsc::unbounded_channel();
+        ControlConnection { requests, events, questions: None, task: tokio::spawn(worker(received, sender)) }
+    }
+
+    /// Sends the questions about transactions to `questions`, so that they do not wait for the other requests.
+    pub(crate) fn with_questions(mut self, questions: mpsc::UnboundedSender<TransactionQuestion>) -> ControlConnection {
+        self.questions = Some(questions);
+        self
+    }
+
+    /// Sends a request, whose result arrives as a [`ControlConnectionEvent`].
+    pub fn request(&self, request: ControlConnectionRequest) {
+        // A failure can be ignored, because the session ends if the task has ended.
+        match (request, &self.questions) {
+            (ControlConnectionRequest::Ask(question), Some(questions)) => _ = questions.send(question),
+            (request, _) => _ = self.requests.send(request),
+        }
+    }
+
+    /// Returns the next event, or waits forever if the task has ended. This is cancel-safe.
+    pub async fn event(&mut self) -> ControlConnectionEvent {
+        match self.events.recv().await {
+            Some(event) => event,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Reserves the slot until the returned connection is dropped. Returns None if that does not succeed in time.
+    pub(super) async fn reserve_slot(mut self) -> Option<ControlConnection> {
+        self.request(ControlConnectionRequest::ReserveSlot);
+        let reserved = async { while !matches!(self.event().await, ControlConnectionEvent::SlotReserved) {} };
+        timeout(RESERVE_WITHIN, reserved).await.ok().map(|()| self)
+    }
+
+    /// Records in the checkpoint that this relay has nothing in flight, and ends the task.
+    pub async fn sign_off(&mut self) {
+        self.request(ControlConnectionRequest::SignOff);
+        if timeout(SIGN_OFF_WITHIN, &mut self.task).await.is_err() {
+            tracing::info!(
+                "the graceful stop was not recorded in the checkpoint in time; the next relay will wait a few seconds \
+                 before it publishes"
+            );
+        }
+    }
+}
+
+impl Drop for ControlConnection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}

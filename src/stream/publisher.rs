@@ -1,0 +1,292 @@
+//! The common path to Kafka for streamed, parked, recovered, replayed and backfilled rows. A row becomes a record in
+//! the window, waits behind a parked message, or is handled by `on_poison` or `on_route_error`.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::Instant;
+
+use crate::config::{OnRouteError, Outbox};
+use crate::database::state::receipts::ReceiptOutcome;
+use crate::diagnosis::Diagnosis;
+use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
+use crate::message::outbox::Mapping;
+use crate::message::router::{PublishOrSkip, Record, Router};
+use crate::parking::buffer::ParkingBuffer;
+use crate::parking::queues::StreamPosition;
+use crate::parking::queues::reference::LargeRowReference;
+use crate::pgoutput::Row;
+use crate::stream::ack::DeliveredRows;
+use crate::stream::publisher::parked_retries::ParkedRetries;
+use crate::stream::window::Window;
+use crate::stream::window::gate::RecordGate;
+use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
+use crate::units::Lsn;
+
+mod access;
+mod deferral;
+mod failures;
+mod mode;
+mod observer;
+mod park;
+mod retries;
+mod dead_letter;
+pub(crate) mod parked_retries;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use failures::PoisonRow;
+pub(crate) use mode::{PublisherMode, RowSource};
+pub(crate) use observer::{DeliveredRecord, PublishObserver};
+
+/// The time after which a wait for a topic is reported. A shorter wait is normal while the topic is being created.
+pub(crate) const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
+
+/// Decides where each routed row goes, and applies the policies for rows that cannot be sent. It moves rows between
+/// three components: the [`Window`] has those on their way to Kafka, the [`ParkingBuffer`] has those on their way into
+/// `walpost.parked_messages`, and [`ParkedRetries`] takes them out of that table again.
+///
+/// A publisher never waits. Its caller runs a loop with these steps:
+///
+/// 1. It calls [`Publisher::run_iteration`], which handles the delivery reports.
+/// 2. If it retries parked messages, it calls [`Publisher::retry_parked`] and carries out the request.
+/// 3. While [`Publisher::can_send`] is true and the publisher has not [stopped](Publisher::stopped), it passes rows to
+///    [`Publisher::publish`], between [`Publisher::begin`] and [`Publisher::commit`].
+/// 4. It writes [`Publisher::next_parked_batch`] to the table, and then calls [`Publisher::on_parked`].
+/// 5. It may confirm [`Publisher::confirmable`].
+/// 6. It waits until the sink wakes it, a row arrives, or [`Publisher::next_iteration`] is due.
+pub(crate) struct Publisher<'a, O> {
+    outbox: &'a Outbox,
+    router: &'a mut Router,
+    mode: PublisherMode,
+    observer: O,
+    window: Window<'a>,
+    parking: ParkingBuffer,
+    retries: ParkedRetries,
+    /// The reason why no more rows are accepted in this session.
+    stopped: Option<Diagnosis>,
+    last_delivery: Instant,
+    /// Whether a row was settled since the last call of [`Publisher::take_rows_settled`].
+    rows_settled: bool,
+    /// An empty buffer that is kept for its capacity.
+    deliveries: Vec<Delivery>,
+}
+
+impl<'a, O: PublishObserver> Publisher<'a, O> {
+    pub(crate) fn new(
+        outbox: &'a Outbox,
+        router: &'a mut Router,
+        sink: &'a mut KafkaSink,
+        mode: PublisherMode,
+        observer: O,
+        parking: ParkingBuffer,
+        confirmed: Lsn,
+    ) -> Self {
+        Publisher {
+            outbox,
+            router,
+            mode,
+            observer,
+            window: Window::new(outbox.window, sink, confirmed),
+            parking,
+            retries: ParkedRetries::new(outbox.parked),
+            stopped: None,
+            last_delivery: Instant::now(),
+            rows_settled: false,
+            deliveries: Vec::new(),
+        }
+    }
+
+    pub(crate) fn with_receipts(mut self, mut receipts: ReceiptIssuer) -> Self {
+        // The rows of a stranger must not get the receipts of the outbox: see `parking::stranger_tables`.
+        receipts.has_one_table &= !self.parking.queues.has_tables();
+        self.window.receipts = receipts;
+        self
+    }
+
+    pub(crate) fn with_topic_gate(mut self, topic_gate: Option<Arc<dyn RecordGate>>) -> Self {
+        self.window.topic_gate = topic_gate;
+        self
+    }
+
+    pub(crate) fn update_receipts(&mut self, outbox: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
+        self.window.receipts.update(outbox, policies);
+    }
+
+    /// Notes that a column of a streamed row does not hold the id of the row's transaction.
+    pub(crate) fn note_other_id(&self, relation: u32, column: &str) {
+        self.window.receipts.note_other_id(relation, column);
+    }
+
+    /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
+    pub(crate) fn begin(&mut self, commit_lsn: Lsn, commit_time: SystemTime) {
+        self.window.tracker.begin(commit_lsn, commit_time);
+    }
+
+    pub(crate) fn commit(&mut self, end_lsn: Lsn) {
+        self.window.tracker.commit(end_lsn);
+    }
+
+    /// Notes that the server has sent every transaction that committed before `wal_end`.
+    pub(crate) fn keepalive(&mut self, wal_end: Lsn) {
+        self.window.tracker.keepalive(wal_end);
+    }
+
+    /// Returns the highest position that may be confirmed, given that the stream has reached `received`.
+    pub(crate) fn confirmable(&mut self, received: Lsn) -> Lsn {
+        self.parking.confirmable(self.window.tracker.watermark(), received)
+    }
+
+    /// Returns whether a row was settled since the last call.
+    pub(crate) fn take_rows_settled(&mut self) -> bool {
+        std::mem::take(&mut self.rows_settled)
+    }
+
+    /// Returns the number of receipts that were dropped since the last call.
+    pub(crate) fn take_dropped_receipts(&mut self) -> u64 {
+        self.window.receipts.take_dropped()
+    }
+
+    /// Restarts the time since the last delivery, because no record is waiting for Kafka.
+    pub(crate) fn reset_stall_timer(&mut self, now: Instant) {
+        self.last_delivery = now;
+    }
+
+    /// Excludes a period in which the process did not run from the time since the last delivery.
+    pub(crate) fn discount_pause(&mut self, pause: Duration, now: Instant) {
+        self.last_delivery = now.min(self.last_delivery + pause);
+    }
+
+    /// Releases the producer at the end of a session, and returns the rows that the next session need not publish.
+    /// `on_late_delivery` receives the topic and size of each record that is acknowledged in the meantime.
+    pub(crate) async fn release(
+        mut self,
+        mut on_late_delivery: impl FnMut(&mut O, &KafkaSink, TopicIndex, usize),
+    ) -> DeliveredRows {
+        let mut deliveries = Vec::new();
+        self.window.sink.release(&mut deliveries).await;
+        for delivery in deliveries {
+            if let Delivery::Delivered { ticket, topic, bytes, .. } = delivery {
+                self.window.on_stored(ticket);
+                on_late_delivery(&mut self.observer, self.window.sink, topic, bytes);
+            }
+        }
+        self.window.tracker.into_remembered()
+    }
+
+    pub(crate) fn into_parking(self) -> ParkingBuffer {
+        self.parking
+    }
+
+    /// Accepts a row and its routing result. This may be called only while [`Publisher::can_send`] is true.
+    pub(crate) fn publish(
+        &mut self,
+        row: &Row,
+        mapping: &Mapping,
+        position: StreamPosition,
+        routed: Result<PublishOrSkip, Box<PoisonRow>>,
+        now: Instant,
+    ) {
+        match routed {
+            Ok(PublishOrSkip::Publish(record)) if self.follows_deferred(&record, position) => {
+                self.defer_behind(row, mapping, position, record)
+            }
+            Ok(PublishOrSkip::Publish(record)) if self.is_key_blocked(&record, position) => {
+                self.park_behind(row, mapping, position, record)
+            }
+            Ok(PublishOrSkip::Publish(record)) => {
+                let ticket = self.window.admit(row, position);
+                self.remember_row(ticket, row, mapping);
+                self.observer.sent(ticket, &record);
+                self.send(ticket, record, now);
+                // A topic that Kafka is known to accept is not mistyped, so most rows need not be kept.
+                if self.may_defer() && !self.window.sink.has_working_topic(ticket) {
+                    self.window.keep_copy(ticket, row);
+                }
+            }
+            Ok(PublishOrSkip::Skip(reason)) => {
+                tracing::debug!(
+                    reason = reason.as_str(),
+                    token = self.mode.token_text(position),
+                    "a row was skipped because of the settings"
+                );
+                self.window.receipts.issue_without_ticket(row, ReceiptOutcome::Discarded);
+                self.observer.skipped();
+            }
+            Err(poison) => self.on_poison(row, mapping, position, &poison, now),
+        }
+    }
+
+    fn is_key_blocked(&self, record: &Record, position: StreamPosition) -> bool {
+        let position = if self.mode.is_streamed() { position } else { StreamPosition::LAST };
+        self.parking.queues.holds(&record.topic, record.key.as_ref(), position)
+    }
+
+    /// Keeps what is needed in addition to the record if the row has to be parked.
+    fn remember_row(&mut self, ticket: Ticket, row: &Row, mapping: &Mapping) {
+        let key_positions = self.window.receipts.key_positions(row);
+        if let Some(large) = LargeRowReference::of(row, mapping, key_positions, self.outbox) {
+            self.window.kept.large.insert(ticket, large);
+        } else if self.keeps_all_sources() {
+            self.window.kept.keep_source(ticket, row);
+        }
+    }
+
+    fn keeps_all_sources(&self) -> bool {
+        self.outbox.on_route_error == OnRouteError::Park || matches!(self.mode, PublisherMode::Recovery(_))
+    }
+
+    fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
+        let committed = if self.mode.is_streamed() { self.window.tracker.commit_time(ticket) } else { None };
+        if let Err(why) = self.window.send(ticket, record, committed, now) {
+            self.stop(Diagnosis { remedy: format!("{}; then {}", why.remedy, self.mode.restart()), ..why });
+        }
+    }
+
+    /// Handles the sink's delivery reports.
+    pub(crate) fn run_iteration(&mut self, now: Instant) {
+        let mut deliveries = std::mem::take(&mut self.deliveries);
+        self.window.sink.run_iteration(now, &mut deliveries);
+        for delivery in deliveries.drain(..) {
+            match delivery {
+                Delivery::Delivered { ticket, topic, bytes, publish_latency, at } => {
+                    let was_parked = self.retries.on_delivered(ticket);
+                    let committed = self.window.on_stored(ticket);
+                    let commit_time = if was_parked { None } else { committed };
+                    let record = DeliveredRecord { ticket, topic, bytes, publish_latency, age: now - at, commit_time };
+                    self.observer.delivered(record, self.window.sink);
+                }
+                Delivery::AlreadyDelivered { ticket } => {
+                    self.retries.on_delivered(ticket);
+                    self.window.on_stored(ticket);
+                    self.observer.skipped();
+                }
+                Delivery::Poison { ticket, reason, sentence, record } => {
+                    self.on_refused(ticket, reason, &sentence, *record);
+                    continue;
+                }
+            }
+            self.last_delivery = now;
+            self.rows_settled = true;
+        }
+        self.deliveries = deliveries;
+        self.apply_on_route_error(now);
+        if let Some((ticket, record)) = self.window.take_pending() {
+            self.send(ticket, record, now);
+        }
+    }
+
+    /// Returns whether every row that was read is in Kafka or parked.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.window.tracker.is_idle() && self.parking.uncommitted() == 0 && !self.retries.is_busy()
+    }
+
+    /// Returns whether the publisher has stopped, and has delivered everything that it still can.
+    pub(crate) fn has_stopped_fully(&self) -> bool {
+        if self.stopped.is_none() {
+            return false;
+        }
+        let (undelivered, _) = self.window.tracker.in_flight();
+        undelivered == 0 || self.window.sink.only_frozen_left()
+    }
+}

@@ -1,0 +1,83 @@
+//! Connects the publisher's [`ParkedRetries`](crate::stream::publisher::parked_retries::ParkedRetries) with its window and its parked queues.
+
+use tokio::time::Instant;
+
+use super::{PublishObserver, Publisher};
+use crate::kafka::BlockedTopic;
+use crate::parking::messages::{ActionableMessage, ParkedSize};
+use crate::parking::queues::OrderingScope;
+use crate::stream::publisher::parked_retries::{CurrentTables, RetryRecords, RetryRequest, StreamState};
+
+impl<O: PublishObserver> Publisher<'_, O> {
+    /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
+    pub(crate) fn retry_before_reading(&mut self) {
+        self.retries.precede_reading();
+    }
+
+    /// Makes the first poll skip the topics that an earlier session has deferred, unless Kafka is known to list them.
+    /// Their retries would otherwise occupy the window, or precede reading, until Kafka has rejected them again.
+    pub(crate) fn await_deferred_topics(&mut self) {
+        for topic in self.parking.queues.deferred_topics() {
+            self.retries.await_topic(topic.clone());
+        }
+    }
+
+    /// Whether reading must wait for the current round of retries.
+    pub(crate) fn retries_come_first(&self) -> bool {
+        self.retries.come_first(&self.parking, self.window.sink)
+    }
+
+    /// Returns whether parked messages are left that the relay will publish once their topic accepts them.
+    pub(crate) fn has_deferred(&self) -> bool {
+        self.retries.has_deferred(&self.parking.queues)
+    }
+
+    /// Returns whether the publisher has stopped only until such messages have made space.
+    pub(crate) fn waits_for_deferred(&self) -> bool {
+        self.parking.full && self.has_deferred()
+    }
+
+    /// Returns the topic for which parked messages have waited longest.
+    pub(crate) fn awaited_topic(&self) -> Option<BlockedTopic> {
+        self.retries.awaited_topic(self.window.sink)
+    }
+
+    /// Advances the round of retries. Returns what the caller must do for it.
+    pub(crate) fn retry_parked(&mut self, stream: StreamState, now: Instant) -> Option<RetryRequest> {
+        let is_stopped = self.stopped.is_some();
+        if let Some(request) = self.retries.next_request(stream, is_stopped, &mut self.window, &self.parking, now) {
+            return Some(request);
+        }
+        while stream.is_between_transactions && self.window.can_send() {
+            let (ticket, record) = self.retries.next_record(&mut self.window, &self.parking.queues)?;
+            self.send(ticket, record, now);
+        }
+        None
+    }
+
+    /// Handles the answer to [`RetryRequest::Find`].
+    pub(crate) fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: CurrentTables<'_>, now: Instant) {
+        let mut records = None;
+        if self.stopped.is_none() {
+            records = Some(RetryRecords { outbox: self.outbox, router: self.router, tables });
+        }
+        let skipped_rows = self.retries.on_found(messages, records, self.window.sink, &mut self.parking, now);
+        for _ in 0..skipped_rows {
+            self.observer.skipped();
+        }
+    }
+
+    /// Handles the answer to [`RetryRequest::Settle`].
+    pub(crate) fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
+        self.parking.on_removed(removed, empty);
+        self.retries.on_settled(removed, &self.parking.queues, self.window.sink, now);
+    }
+
+    /// Handles the answer to [`RetryRequest::Count`]. Returns whether there is space again after the limits were reached.
+    pub(crate) fn on_parked_size(&mut self, size: ParkedSize) -> bool {
+        let queues = &mut self.parking.queues;
+        let has_shrunk = size.messages < queues.messages() || size.bytes < queues.bytes();
+        queues.resize(size.messages, size.bytes);
+        self.parking.full && has_shrunk
+    }
+}

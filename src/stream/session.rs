@@ -1,0 +1,491 @@
+//! The main loop of one replication connection, which reads rows, sends records, and confirms acknowledged positions.
+//! The session only decides the order in which its components run.
+//!
+//! One task owns the stream and the tracker, so there is no lock. Nothing in the loop waits for Kafka or for SQL: both
+//! answer through channels.
+//!
+//! In each iteration, the task first does the work that needs no waiting. It processes delivery reports, decodes up to
+//! 512 buffered frames, and requests a checkpoint if one is due. The task then waits for the next event in a `select!`.
+//! The order of priority is fixed: shutdown, status updates to Postgres, delivery reports, events from the
+//! `ControlConnection`, timers, buffered frames, and finally the socket.
+//!
+//! `src/stream/session/pause.rs` lists the reasons for which the loop does not read from the stream.
+
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+
+use crate::database::catalog::history::HistoryCheck;
+use crate::parking::buffer::ParkingBuffer;
+use crate::pgoutput::decoder::Decoder;
+use crate::postgres::StreamError;
+use crate::postgres::replication::protocol::StandbyStatusUpdate;
+use crate::postgres::replication::stream::{Listening, Stream, Transport};
+use crate::postgres::socket::Socket;
+use crate::shutdown::Shutdown;
+use crate::status::{Activity, Target, Telemetry, WarningKind};
+use crate::stream::checkpoint_tracker::CheckpointTracker;
+use crate::stream::control::{
+    ControlConnection, ControlConnectionEvent, ControlConnectionRequest, ListChange, TableNews, TransactionQuestion,
+};
+use crate::stream::publisher::parked_retries::{CurrentTables, RetryRequest};
+use crate::stream::publisher::{Publisher, PublisherMode};
+use crate::stream::session::ending::Ending;
+use crate::stream::session::protocol::{FallbackCause, PgoutputMode};
+use crate::stream::session::read_coalescer::ReadCoalescer;
+use crate::stream::session::read_state::ReadState;
+use crate::stream::session::server_watch::ServerWatch;
+use crate::units::Lsn;
+
+pub(crate) mod finishing;
+mod handover;
+mod lifecycle;
+pub(crate) mod metrics;
+mod pause;
+mod reading;
+mod reporter;
+mod switching;
+mod tables;
+pub(crate) mod condition;
+pub(crate) mod ending;
+pub mod protocol;
+pub mod read_coalescer;
+mod read_state;
+pub(crate) mod server_watch;
+mod unread_events;
+
+use handover::{DeliveryDoubt, SlotHandover};
+use lifecycle::close_gracefully;
+pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
+use metrics::PublishMetricsRecorder;
+use reporter::{ReadProgress, StateReporter};
+pub use reporter::{show_slot, slot_status};
+pub(crate) use tables::row_mapper::RowMapper;
+pub use tables::{KnownTables, RowKind, StreamMappings};
+
+/// The working time after which the loop yields to the other tasks on its thread. Waiting does not count, because a yield
+/// after every wake-up would cost three more system calls.
+const YIELD_EVERY: Duration = Duration::from_millis(1);
+/// A status update that is this late means that the loop itself did not run.
+const SUSPENDED_AFTER: Duration = Duration::from_secs(5);
+
+/// The publisher for rows from the replication stream.
+pub(crate) type StreamPublisher<'a> = Publisher<'a, PublishMetricsRecorder<'a>>;
+
+/// Runs the relay over one replication connection, until the connection fails or the relay has a reason to end it.
+pub struct Session<'a, S = Socket> {
+    telemetry: &'a Telemetry,
+    shutdown: &'a mut Shutdown,
+    stream: Stream<S>,
+    protocol: PgoutputMode,
+    control: ControlConnection,
+    read_state: ReadState,
+    history: HistoryCheck,
+    coalescer: ReadCoalescer,
+    decoder: Decoder,
+    mapper: RowMapper,
+    publisher: StreamPublisher<'a>,
+    checkpoint_tracker: CheckpointTracker,
+    server: ServerWatch,
+    reporter: StateReporter,
+    /// See [`SessionCarryover::fallback_until`].
+    fallback_until: Option<Lsn>,
+    /// The time at which a row of a backlog last arrived.
+    late_at: Option<Instant>,
+}
+
+impl<'a, S: Transport> Session<'a, S> {
+    pub fn new(context: SessionContext<'a>, start: SessionStart<S>) -> Session<'a, S> {
+        let SessionContext { outbox, telemetry, sink, router, topics, shutdown, unreadable } = context;
+        let SessionStart { epoch, confirmed, remembered, quiet_until, goal, .. } = start;
+        sink.begin(confirmed..start.unpublished_from, start.clock_ahead_ms);
+        let mode = PublisherMode::Session { epoch };
+        let metrics = PublishMetricsRecorder::new(outbox, telemetry, topics);
+        let mut publisher =
+            Publisher::new(outbox, router, sink, mode, metrics, ParkingBuffer::new(start.queues), confirmed)
+                .with_receipts(start.receipts)
+                .with_topic_gate(start.topic_gate);
+        publisher.await_deferred_topics();
+        if start.parked_first {
+            publisher.retry_before_reading();
+        }
+        let mut reporter = StateReporter::default();
+        reporter.unreadable = unreadable.cloned();
+        let mut read_state = ReadState { read_to: confirmed, remembered, quiet_until, goal, ..ReadState::default() };
+        read_state.visibility.configure(outbox.postgres.wait_until_visible, start.has_synchronous_standbys);
+        Session {
+            telemetry,
+            shutdown,
+            coalescer: ReadCoalescer::new(start.stream.socket_kind(), Instant::now()),
+            stream: start.stream,
+            protocol: start.protocol,
+            control: start.control,
+            read_state,
+            history: start.history,
+            decoder: start.protocol.decoder(outbox),
+            mapper: RowMapper::new(start.tables, mode.source()),
+            publisher,
+            checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
+            server: ServerWatch::default(),
+            reporter,
+            fallback_until: None,
+            late_at: None,
+        }
+    }
+
+    /// Runs until the session is over, then releases the producer.
+    pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
+        self.report_parked();
+        let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
+        let Session { telemetry, stream, control, mut read_state, mut history, publisher, checkpoint_tracker, .. } =
+            self;
+        history.advance(read_state.read_to);
+        let confirmed = checkpoint_tracker.confirmed;
+        let recorded = checkpoint_tracker.recorded;
+        // Parked messages are in the server's WAL, too.
+        let received = stream.received().max(publisher.parking().flushed);
+        read_state.remembered.parked_until = read_state.remembered.parked_until.max(publisher.parking().flushed);
+        let handover = end.handover();
+        let has_unrecorded_parked = read_state.remembered.parked_until > recorded;
+        let mut reservation = None;
+        match handover.slot {
+            SlotHandover::Close => {
+                // The next holder must wait for requests in flight from both this relay and the previous holder.
+                let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
+                let is_quiet = publisher.sink().nothing_in_flight() && waited;
+                let sign_off = is_quiet || injected_bug!(SignsOffEarly);
+                close_gracefully(stream, confirmed, control, sign_off).await;
+            }
+            SlotHandover::Reserve => {
+                reservation = control.reserve_slot().await;
+                drop(stream);
+            }
+            SlotHandover::Drop => drop((stream, control)),
+        }
+        // The next session skips a row that is delivered now, so the row must be counted here.
+        let delivered = publisher
+            .release(|metrics, sink, topic, bytes| metrics.topic(topic, sink).published(1, bytes as u64))
+            .await;
+        telemetry.in_flight(0, 0);
+        telemetry.oldest_unconfirmed(None);
+        read_state.remembered.merge(delivered);
+        read_state.remembered.forget_below(confirmed);
+        let is_in_doubt = match handover.doubt {
+            DeliveryDoubt::None => false,
+            DeliveryDoubt::UnrecordedParked => has_unrecorded_parked,
+            DeliveryDoubt::All => true,
+        };
+        let remembered = if is_in_doubt { None } else { Some(read_state.remembered) };
+        let result = SessionCarryover {
+            confirmed,
+            received,
+            recorded,
+            remembered,
+            history,
+            history_changed: handover.history_changed,
+            progressed: checkpoint_tracker.has_progressed(),
+            parked_first: handover.parked_first,
+            fallback_until: self.fallback_until,
+            reservation,
+        };
+        (end, result)
+    }
+
+    async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
+        let mut feedback = interval(self.publisher.outbox().feedback.interval);
+        feedback.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut worked = Duration::ZERO;
+        loop {
+            if worked > YIELD_EVERY {
+                // During a backlog something is always ready, and the control connection shares this thread.
+                tokio::task::yield_now().await;
+                worked = Duration::ZERO;
+            }
+            let now = Instant::now();
+            let activity = self.run_iteration(now)?;
+            if let Some(end) = self.finished(now) {
+                return Ok(end);
+            }
+            let next_iteration = self.publisher.next_iteration(now);
+            // Delivery reports may be deferred only if no record is waiting for one.
+            let only_waits_for_rows = activity == Activity::WaitingForPostgres && next_iteration.is_none();
+            let reports_at = if only_waits_for_rows { self.coalescer.reports_wait_until } else { None };
+            let timers = [
+                next_iteration,
+                reports_at,
+                self.coalescer.paused_until,
+                self.coalescer.keepalives_wait_until,
+                self.read_state.next_deadline(),
+            ];
+            let wake_at = timers.into_iter().flatten().min();
+            let listening = self.listening(activity);
+            self.stream.listen(listening);
+            let waits_from = Instant::now();
+            worked += waits_from - now;
+            self.telemetry.metrics.spent(Activity::Work, waits_from - now);
+            // In order of priority: a busy branch can delay only those below it.
+            tokio::select! {
+                biased;
+                // A graceful stop has a deadline, so the request is handled as early as possible.
+                () = self.shutdown.asked(), if !self.read_state.is_draining() => self.begin_draining(now, "asked to stop"),
+                // Status updates keep the session alive even if Kafka is unavailable.
+                due = feedback.tick() => self.send_feedback(due).await?,
+                // Deliveries open the window and move the watermark, so they come before new rows.
+                () = self.publisher.sink_mut().woken(), if reports_at.is_none() => {}
+                event = self.control.event() => if let Some(end) = self.on_control(event).await? { return Ok(end) },
+                () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
+                () = std::future::ready(()), if activity == Activity::Work => {}
+                read = self.stream.readable(), if listening != Listening::Off => {
+                    self.coalescer.on_read(read?);
+                    self.server.on_read();
+                }
+            }
+            self.telemetry.metrics.spent(activity, waits_from.elapsed());
+        }
+    }
+
+    /// Performs all work that needs no waiting, and returns what the loop does next.
+    fn run_iteration(&mut self, now: Instant) -> Result<Activity, SessionError> {
+        let was_running = self.publisher.stopped().is_none();
+        self.read_state.expire(now);
+        self.coalescer.expire(now);
+        self.publisher.run_iteration(now);
+        if self.read_state.is_winding_down() {
+            self.publisher.make_way_for_next_session(now);
+        }
+        self.publisher.observer_mut().flush(SystemTime::now);
+        for reason in self.publisher.sink_mut().take_rebuilds() {
+            self.telemetry.metrics.retry(Target::Kafka, reason);
+        }
+        let (messages, bytes) = self.publisher.tracker().in_flight();
+        self.telemetry.in_flight(messages as u64, bytes as u64);
+        if let Some(request) = self.publisher.retry_parked(self.read_state.for_retries(), now) {
+            self.control.request(match request {
+                RetryRequest::Find { skipped_topics } => ControlConnectionRequest::FindResolved { skipped_topics },
+                RetryRequest::Settle(outcome) => ControlConnectionRequest::Settle(outcome),
+                RetryRequest::Count => ControlConnectionRequest::CountParked,
+            });
+        }
+        let activity = self.read_frames(now)?;
+        if activity != Activity::Work && self.read_state.is_between_transactions() {
+            self.publisher.sink_mut().on_input_idle(now);
+        }
+        if let Some((pause, committed)) = self.read_state.visibility.next_request(now) {
+            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause, committed)));
+        }
+        if was_running && self.publisher.stopped().is_some() {
+            self.report_state(now);
+        }
+        if let Some(batch) = self.publisher.next_parked_batch() {
+            self.control.request(ControlConnectionRequest::Park(batch));
+        }
+        self.checkpoint(now);
+        self.telemetry.record_iteration();
+        if let Some(reason) = self.publisher.sink().fault() {
+            return Err(SessionError::Sink(reason.to_owned()));
+        }
+        Ok(activity)
+    }
+
+    fn confirmable(&mut self) -> Lsn {
+        self.publisher.confirmable(self.stream.received())
+    }
+
+    fn checkpoint(&mut self, now: Instant) {
+        if self.publisher.take_rows_settled() {
+            self.checkpoint_tracker.on_rows_settled();
+        }
+        let confirmable = self.confirmable();
+        debug_assert!(confirmable >= self.checkpoint_tracker.confirmed, "the watermark never moves back");
+        debug_assert!(
+            self.publisher.tracker().oldest_commit_lsn().is_none_or(|unsettled| confirmable <= unsettled),
+            "the checkpoint is never ahead of an unsettled row"
+        );
+        // If the relay counts as a synchronous standby, confirming without a checkpoint would release commits that no
+        // real standby has received.
+        if !self.server.counts_us_as_standby {
+            self.checkpoint_tracker.confirm_if_overdue(confirmable, now);
+        }
+        let ending = self.read_state.is_winding_down()
+            || self.read_state.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
+        let is_last = ending && self.publisher.tracker().is_idle();
+        // After a stop, this may be the last checkpoint before the process is replaced.
+        let urgent = is_last || self.publisher.stopped().is_some();
+        if self.checkpoint_tracker.begin_if_due(confirmable, urgent, now) {
+            self.control.request(ControlConnectionRequest::Checkpoint(confirmable));
+        }
+    }
+
+    async fn on_control(&mut self, event: ControlConnectionEvent) -> Result<Option<SessionEnd>, SessionError> {
+        let publisher = &mut self.publisher;
+        let now = Instant::now();
+        match event {
+            ControlConnectionEvent::Checkpointed(lsn) => {
+                self.checkpoint_tracker.on_recorded(lsn);
+                self.telemetry.confirmed_at(now);
+                self.send_status(false).await?;
+            }
+            ControlConnectionEvent::PublicationChanged(diagnosis) => {
+                return Ok(Some(SessionEnd::PublicationChanged(diagnosis)));
+            }
+            ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_since = None,
+            ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
+                self.read_state.checked_to = checked_to;
+                self.reporter.tables = problem;
+                if let Some(ListChange { outbox, tables, policies }) = change {
+                    publisher.update_receipts(&outbox, policies);
+                    self.mapper.mappings.update(outbox, &tables);
+                }
+            }
+            ControlConnectionEvent::Identified(oid, lineage) => {
+                self.mapper.mappings.known.learn(oid, lineage);
+                self.read_state.identified_row = self.read_state.unidentified_row.take();
+            }
+            ControlConnectionEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
+            ControlConnectionEvent::Outdated(text) => return Err(SessionError::Outdated(text)),
+            ControlConnectionEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
+            ControlConnectionEvent::Parked { added, flushed } => {
+                self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))
+            }
+            ControlConnectionEvent::NotParked(objection) => {
+                publisher.on_not_parked(objection);
+                self.report_state(now);
+            }
+            ControlConnectionEvent::ParkedSize(size) => {
+                // Deletions whose response was lost have freed space, and a poll may find nothing.
+                if publisher.on_parked_size(size) {
+                    self.read_state.end(Ending::ParkedFirst);
+                }
+            }
+            // The relay may have stopped inside a transaction, where nothing can be retried. A new session therefore
+            // begins with these messages.
+            ControlConnectionEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
+                self.read_state.end(Ending::ParkedFirst)
+            }
+            ControlConnectionEvent::Resolved(messages) => {
+                let waited_for_deferred = publisher.waits_for_deferred();
+                let known = &self.mapper.mappings.known;
+                let tables = CurrentTables { outbox: known.outbox(), called: &|was| known.called(was) };
+                publisher.on_resolved(messages, tables, now);
+                if waited_for_deferred && !publisher.waits_for_deferred() {
+                    self.read_state.end(Ending::ParkedFirst);
+                }
+            }
+            ControlConnectionEvent::Settled { gone, empty } => {
+                // The relay can reach the parking limits during a round.
+                if publisher.parking().full && gone.messages > 0 {
+                    self.read_state.end(Ending::ParkedFirst);
+                }
+                publisher.on_retries_settled(gone, &empty, now);
+            }
+            ControlConnectionEvent::Slot(slot) => {
+                self.reporter.control_error = None;
+                show_slot(self.telemetry, slot.as_deref());
+                self.checkpoint_tracker.on_safe_wal_size(slot.as_ref().and_then(|slot| slot.safe_wal_size));
+                self.server.on_slot(slot.as_deref(), self.stream.received(), now);
+                self.resume_streaming_if_due(slot.as_deref(), now);
+                self.reporter.slot = slot;
+                // While reading is paused, the socket may still hold rows and the walsender's own error.
+                if self.may_read() && self.server.has_lost_walsender(now) {
+                    return Err(SessionError::WalsenderGone);
+                }
+            }
+            ControlConnectionEvent::EventsWritten(before) => self.reporter.unread.on_written(before, now),
+            ControlConnectionEvent::CheckpointAwaited => self.checkpoint_tracker.on_awaited(),
+            ControlConnectionEvent::Closes(at) => self.read_state.goal.closes_at = Some(at),
+            ControlConnectionEvent::Snapshot(snapshot) => {
+                self.read_state.visibility.on_snapshot(snapshot, now);
+                return Ok(None);
+            }
+            ControlConnectionEvent::StableTables(Ok(true)) => self.decoder.accept_block(),
+            ControlConnectionEvent::StableTables(Ok(false)) => self.fall_back(FallbackCause::ChangedTables, now),
+            ControlConnectionEvent::StableTables(Err(error)) => {
+                self.fall_back(FallbackCause::UncheckedTables(error), now)
+            }
+            ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
+            ControlConnectionEvent::Synchronous(standbys) => {
+                let setting = publisher.outbox().postgres.wait_until_visible;
+                self.read_state.visibility.configure(setting, standbys.are_configured());
+                if self.server.on_standbys(standbys) {
+                    self.send_status(false).await?;
+                }
+            }
+            ControlConnectionEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
+            ControlConnectionEvent::Connected | ControlConnectionEvent::SlotReserved => {}
+            ControlConnectionEvent::Disconnected(error) => {
+                tracing::warn!(error, "the control connection to Postgres is lost, so checkpoints are delayed");
+                self.reporter.control_error = Some(error);
+            }
+        }
+        self.report_parked();
+        Ok(None)
+    }
+
+    async fn send_status(&mut self, reply_requested: bool) -> Result<(), StreamError> {
+        debug_assert!(self.checkpoint_tracker.is_backed(), "only an overdue checkpoint is ever bypassed");
+        let update = StandbyStatusUpdate::new(self.stream.received(), self.checkpoint_tracker.confirmed);
+        let update = StandbyStatusUpdate { reply_requested, ..update };
+        self.stream.send_status(&update).await?;
+        if self.server.counts_us_as_standby {
+            // The slot keeps the confirmed position, but Postgres stops counting the relay as a synchronous standby.
+            self.stream.send_status(&update.without_flush()).await?;
+        }
+        Ok(())
+    }
+
+    async fn send_feedback(&mut self, due: Instant) -> Result<(), StreamError> {
+        let now = Instant::now();
+        if now - due >= SUSPENDED_AFTER {
+            self.on_suspended(now - due, now);
+        }
+        self.read_state.expire(now);
+        // The reply lets an idle slot advance, because it reports the position up to which the server had nothing to
+        // send. It is not requested while reading is paused, because it would not be read.
+        let reply_requested = self.publisher.tracker().is_idle() && self.may_read();
+        self.send_status(reply_requested).await?;
+        self.control.request(ControlConnectionRequest::Received(self.stream.received()));
+        self.server.on_status_sent(reply_requested, now);
+        self.report_state(now);
+        Ok(())
+    }
+
+    /// Handles a period of length `pause` in which the loop did not run. No delivery reports could be processed during
+    /// it, so it does not count as a stall.
+    fn on_suspended(&mut self, pause: Duration, now: Instant) {
+        tracing::warn!(
+            "walpost made no progress for {} s: the process was suspended, got no CPU time, or handled a very large \
+             row; Postgres closes the replication connection if such a pause exceeds wal_sender_timeout",
+            pause.as_secs()
+        );
+        self.publisher.discount_pause(pause, now);
+        self.reporter.discount(pause, now);
+    }
+
+    fn report_state(&mut self, now: Instant) {
+        self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.take_dropped_receipts());
+        if self.checkpoint_tracker.has_progressed() {
+            self.reporter.unreadable = None;
+        }
+        let sink = self.publisher.sink_mut();
+        self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
+        let delays = sink.take_throttled();
+        let reason = sink.producer_reason();
+        self.telemetry.producers(sink.producer_count(), sink.is_direct(), reason, sink.is_throttled(), delays);
+        if let Some(shortage) = sink.connection_shortage(now) {
+            self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
+        }
+        let reading =
+            ReadProgress { pause: self.read_pause(), received: self.stream.received(), late_at: self.late_at };
+        self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server, reading);
+        let (is_connected, _) = self.publisher.sink().connection();
+        let deferred_need_kafka = self.publisher.has_deferred() && !is_connected;
+        if self.publisher.tracker().is_idle() && !deferred_need_kafka {
+            self.publisher.reset_stall_timer(now);
+        }
+    }
+
+    fn report_parked(&self) {
+        let queues = &self.publisher.parking().queues;
+        self.telemetry.parked(queues.messages(), queues.scopes() as u64);
+    }
+}
