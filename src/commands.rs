@@ -48,8 +48,9 @@ use crate::status::{Events, logging};
 /// The default log filter of the commands that use the relay's code, but print their own result. Apart from warnings, it
 /// passes only long waits, progress, and the use of stored settings.
 const QUIET_LOG: &str = "warn,walpost::commands::hand_back=info,walpost::commands::replay=info,\
-    walpost::commands::relay_settings=info,walpost::recovery=info,walpost::recovery::execute=warn,\
-    walpost::recovery::progress=warn,walpost::relay::table_publisher=info";
+    walpost::commands::relay_settings=info,walpost::features::recovery=info,\
+    walpost::features::recovery::execute=warn,walpost::features::recovery::progress=warn,\
+    walpost::features::republish::table_publisher=info";
 
 /// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &ParsedArguments) -> u8 {
