@@ -3,5 +3,8 @@
 
 pub(crate) mod copied_slot;
 mod driving;
+mod error;
 pub(crate) mod slot_publisher;
 pub(crate) mod table_publisher;
+
+pub(crate) use error::PublishError;

@@ -1,6 +1,5 @@
 //! Schedules checkpoints, without I/O. A position is confirmed to Postgres only after it is recorded in
-//! `walpost.checkpoint`. There are two exceptions. If that table does not exist, the control connection only checks the
-//! publication. If a write is overdue and retains too much WAL, positions are confirmed without it.
+//! `walpost.checkpoint`. The one exception is a write that is overdue and retains too much WAL.
 
 use std::time::Duration;
 

@@ -13,15 +13,15 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::config::Outbox;
+use crate::database::catalog::TableFacts;
 use crate::database::catalog::lineage::Lineage;
 use crate::database::catalog::synchronous::SynchronousStandbys;
-use crate::database::catalog::{TableFacts, slot};
 use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
-use crate::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
-use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::parking::requests::{ParkingAnswer, ParkingRequest};
 use crate::pgoutput::decoder::Subtransactions;
 use crate::status::State;
+use crate::stream::control::database::Observation;
 use crate::stream::visibility::Snapshot;
 use crate::stream::window::receipts::ReceiptPolicy;
 use crate::units::Lsn;
@@ -44,8 +44,7 @@ pub enum ControlConnectionRequest {
     Received(Lsn),
     /// Ask about transactions. This request does not wait for the others.
     Ask(TransactionQuestion),
-    /// Park these messages, in this order.
-    Park(Vec<ParkedMessage>),
+    Parking(ParkingRequest),
     /// Check whether the publication still matches the checkpoint.
     CheckPublication,
     /// Look up the relation with this OID.
@@ -53,12 +52,6 @@ pub enum ControlConnectionRequest {
     /// Record that events were streamed as rows of this table. The response is
     /// [`ControlConnectionEvent::PublicationChanged`].
     RecordAncestor(TableName),
-    /// Check for parked messages to retry or discard. Those of `skipped_topics` are not retried.
-    FindResolved { skipped_topics: Vec<String> },
-    /// Count the parked messages. The response is [`ControlConnectionEvent::ParkedSize`].
-    CountParked,
-    /// Store the outcome of a round of retries.
-    Settle(RetryBatchResults),
     /// Record that nothing is in flight, and end the task.
     SignOff,
     /// Keep standbys from taking the slot until this connection closes. No later request is carried out.
@@ -84,46 +77,14 @@ pub enum ControlConnectionEvent {
     Outdated(String),
     /// The server is shutting down, and the relay must not delay it.
     ServerStopping(String),
-    /// The messages of the oldest [`ControlConnectionRequest::Park`] were committed before `flushed`. `added`
-    /// excludes messages that were already in the table.
-    Parked {
-        added: ParkedSize,
-        flushed: Lsn,
-    },
-    /// The messages of the oldest [`ControlConnectionRequest::Park`] must stay in the WAL, because one would be lost.
-    NotParked(Diagnosis),
-    /// The size of the parked table. It is read after a lost response, because a repeated statement reports too small a
-    /// change.
-    ParkedSize(ParkedSize),
-    /// The answer to [`ControlConnectionRequest::FindResolved`].
-    Resolved(Vec<ActionableMessage>),
-    /// The oldest [`ControlConnectionRequest::Settle`] is committed. It removed `gone`, and left the queues in
-    /// `empty` without messages.
-    Settled {
-        gone: ParkedSize,
-        empty: Vec<OrderingScope>,
-    },
-    /// The current state of the slot, or None if it no longer exists.
-    Slot(Option<Box<slot::SlotFacts>>),
-    /// New events may have committed before this position.
-    EventsWritten(Lsn),
-    /// A command is waiting for the checkpoint to advance.
-    CheckpointAwaited,
-    /// A new shard layout has taken over, and the slot sends nothing that committed after this position.
-    Closes(Lsn),
+    Parking(ParkingAnswer),
+    /// The result of a regular poll.
+    Observed(Box<Observation>),
     /// The standbys for which commits on this server wait.
     Synchronous(SynchronousStandbys),
-    /// The planner's estimate of the table's rows, or None if the table was never analyzed.
-    Rows(Option<f64>),
     /// The answer to [`ControlConnectionRequest::ReserveSlot`].
     SlotReserved,
-    /// The answer to [`TransactionQuestion::Snapshot`], or the reason why there is none.
-    Snapshot(Result<Snapshot, String>),
-    /// The answer to [`TransactionQuestion::RolledBack`], or the reason why there is none.
-    RolledBack(Result<BTreeSet<u32>, String>),
-    /// The answer to [`TransactionQuestion::StableTables`], or the reason why there is none.
-    StableTables(Result<bool, String>),
-    Connected,
+    Transactions(TransactionAnswer),
     Disconnected(String),
 }
 
@@ -135,6 +96,14 @@ pub enum TransactionQuestion {
     RolledBack(Subtransactions),
     /// Find out whether others have left the outbox tables unchanged since this streamed transaction began.
     StableTables(u32),
+}
+
+/// The answer to a [`TransactionQuestion`], or the reason why there is none.
+#[derive(Debug)]
+pub enum TransactionAnswer {
+    Snapshot(Result<Snapshot, String>),
+    RolledBack(Result<BTreeSet<u32>, String>),
+    StableTables(Result<bool, String>),
 }
 
 /// The result of a check of the publication and of the list of tables.

@@ -49,7 +49,8 @@ pub(crate) const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 /// A publisher never waits. Its caller runs a loop with these steps:
 ///
 /// 1. It calls [`Publisher::run_iteration`], which handles the delivery reports.
-/// 2. If it retries parked messages, it calls [`Publisher::retry_parked`] and carries out the request.
+/// 2. If it retries parked messages, it calls [`Publisher::retry_parked`], and passes the result of that request to
+///    [`Publisher::on_answer`].
 /// 3. While [`Publisher::can_send`] is true and the publisher has not [stopped](Publisher::stopped), it passes rows to
 ///    [`Publisher::publish`], between [`Publisher::begin`] and [`Publisher::commit`].
 /// 4. It writes [`Publisher::next_parked_batch`] to the table, and then calls [`Publisher::on_parked`].

@@ -17,6 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::database::catalog::history::HistoryCheck;
 use crate::parking::buffer::ParkingBuffer;
+use crate::parking::requests::ParkingRequest;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
@@ -26,17 +27,16 @@ use crate::shutdown::Shutdown;
 use crate::status::{Activity, Target, Telemetry, WarningKind};
 use crate::stream::checkpoint_tracker::CheckpointTracker;
 use crate::stream::control::{
-    ControlConnection, ControlConnectionEvent, ControlConnectionRequest, ListChange, TableNews, TransactionQuestion,
+    ControlConnection, ControlConnectionEvent, ControlConnectionRequest, TransactionQuestion,
 };
-use crate::stream::publisher::parked_retries::{CurrentTables, RetryRequest};
 use crate::stream::publisher::{Publisher, PublisherMode};
-use crate::stream::session::ending::Ending;
-use crate::stream::session::protocol::{FallbackCause, PgoutputMode};
+use crate::stream::session::protocol::PgoutputMode;
 use crate::stream::session::read_coalescer::ReadCoalescer;
 use crate::stream::session::read_state::ReadState;
 use crate::stream::session::server_watch::ServerWatch;
 use crate::units::Lsn;
 
+mod events;
 pub(crate) mod finishing;
 mod handover;
 mod lifecycle;
@@ -260,11 +260,7 @@ impl<'a, S: Transport> Session<'a, S> {
         let (messages, bytes) = self.publisher.tracker().in_flight();
         self.telemetry.in_flight(messages as u64, bytes as u64);
         if let Some(request) = self.publisher.retry_parked(self.read_state.for_retries(), now) {
-            self.control.request(match request {
-                RetryRequest::Find { skipped_topics } => ControlConnectionRequest::FindResolved { skipped_topics },
-                RetryRequest::Settle(outcome) => ControlConnectionRequest::Settle(outcome),
-                RetryRequest::Count => ControlConnectionRequest::CountParked,
-            });
+            self.control.request(ControlConnectionRequest::Parking(request));
         }
         let activity = self.read_frames(now)?;
         if activity != Activity::Work && self.read_state.is_between_transactions() {
@@ -277,7 +273,7 @@ impl<'a, S: Transport> Session<'a, S> {
             self.report_state(now);
         }
         if let Some(batch) = self.publisher.next_parked_batch() {
-            self.control.request(ControlConnectionRequest::Park(batch));
+            self.control.request(ControlConnectionRequest::Parking(ParkingRequest::Park(batch)));
         }
         self.checkpoint(now);
         self.telemetry.record_iteration();
@@ -317,107 +313,28 @@ impl<'a, S: Transport> Session<'a, S> {
     }
 
     async fn on_control(&mut self, event: ControlConnectionEvent) -> Result<Option<SessionEnd>, SessionError> {
-        let publisher = &mut self.publisher;
+        use ControlConnectionEvent as Event;
         let now = Instant::now();
         match event {
-            ControlConnectionEvent::Checkpointed(lsn) => {
+            Event::Checkpointed(lsn) => {
                 self.checkpoint_tracker.on_recorded(lsn);
                 self.telemetry.confirmed_at(now);
                 self.send_status(false).await?;
             }
-            ControlConnectionEvent::PublicationChanged(diagnosis) => {
-                return Ok(Some(SessionEnd::PublicationChanged(diagnosis)));
-            }
-            ControlConnectionEvent::PublicationUnchanged => self.read_state.checking_since = None,
-            ControlConnectionEvent::Tables(TableNews { checked_to, change, problem }) => {
-                self.read_state.checked_to = checked_to;
-                self.reporter.tables = problem;
-                if let Some(ListChange { outbox, tables, policies }) = change {
-                    publisher.update_receipts(&outbox, policies);
-                    self.mapper.mappings.update(outbox, &tables);
-                }
-            }
-            ControlConnectionEvent::Identified(oid, lineage) => {
-                self.mapper.mappings.known.learn(oid, lineage);
-                self.read_state.identified_row = self.read_state.unidentified_row.take();
-            }
-            ControlConnectionEvent::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
-            ControlConnectionEvent::Outdated(text) => return Err(SessionError::Outdated(text)),
-            ControlConnectionEvent::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
-            ControlConnectionEvent::Parked { added, flushed } => {
-                self.telemetry.metrics.messages_parked.inc_by(publisher.on_parked(added, flushed))
-            }
-            ControlConnectionEvent::NotParked(objection) => {
-                publisher.on_not_parked(objection);
-                self.report_state(now);
-            }
-            ControlConnectionEvent::ParkedSize(size) => {
-                // Deletions whose response was lost have freed space, and a poll may find nothing.
-                if publisher.on_parked_size(size) {
-                    self.read_state.end(Ending::ParkedFirst);
-                }
-            }
-            // The relay may have stopped inside a transaction, where nothing can be retried. A new session therefore
-            // begins with these messages.
-            ControlConnectionEvent::Resolved(messages) if publisher.parking().full && !messages.is_empty() => {
-                self.read_state.end(Ending::ParkedFirst)
-            }
-            ControlConnectionEvent::Resolved(messages) => {
-                let waited_for_deferred = publisher.waits_for_deferred();
-                let known = &self.mapper.mappings.known;
-                let tables = CurrentTables { outbox: known.outbox(), called: &|was| known.called(was) };
-                publisher.on_resolved(messages, tables, now);
-                if waited_for_deferred && !publisher.waits_for_deferred() {
-                    self.read_state.end(Ending::ParkedFirst);
-                }
-            }
-            ControlConnectionEvent::Settled { gone, empty } => {
-                // The relay can reach the parking limits during a round.
-                if publisher.parking().full && gone.messages > 0 {
-                    self.read_state.end(Ending::ParkedFirst);
-                }
-                publisher.on_retries_settled(gone, &empty, now);
-            }
-            ControlConnectionEvent::Slot(slot) => {
-                self.reporter.control_error = None;
-                show_slot(self.telemetry, slot.as_deref());
-                self.checkpoint_tracker.on_safe_wal_size(slot.as_ref().and_then(|slot| slot.safe_wal_size));
-                self.server.on_slot(slot.as_deref(), self.stream.received(), now);
-                self.resume_streaming_if_due(slot.as_deref(), now);
-                self.reporter.slot = slot;
-                // While reading is paused, the socket may still hold rows and the walsender's own error.
-                if self.may_read() && self.server.has_lost_walsender(now) {
-                    return Err(SessionError::WalsenderGone);
-                }
-            }
-            ControlConnectionEvent::EventsWritten(before) => self.reporter.unread.on_written(before, now),
-            ControlConnectionEvent::CheckpointAwaited => self.checkpoint_tracker.on_awaited(),
-            ControlConnectionEvent::Closes(at) => self.read_state.goal.closes_at = Some(at),
-            ControlConnectionEvent::Snapshot(snapshot) => {
-                self.read_state.visibility.on_snapshot(snapshot, now);
-                return Ok(None);
-            }
-            ControlConnectionEvent::StableTables(Ok(true)) => self.decoder.accept_block(),
-            ControlConnectionEvent::StableTables(Ok(false)) => self.fall_back(FallbackCause::ChangedTables, now),
-            ControlConnectionEvent::StableTables(Err(error)) => {
-                self.fall_back(FallbackCause::UncheckedTables(error), now)
-            }
-            ControlConnectionEvent::RolledBack(answer) => self.on_rolled_back(answer, now),
-            ControlConnectionEvent::Synchronous(standbys) => {
-                let setting = publisher.outbox().postgres.wait_until_visible;
-                self.read_state.visibility.configure(setting, standbys.are_configured());
-                if self.server.on_standbys(standbys) {
-                    self.send_status(false).await?;
-                }
-            }
-            ControlConnectionEvent::Rows(rows) => self.telemetry.metrics.outbox_rows.set(rows.unwrap_or(f64::NAN)),
-            ControlConnectionEvent::Connected | ControlConnectionEvent::SlotReserved => {}
-            ControlConnectionEvent::Disconnected(error) => {
-                tracing::warn!(error, "the control connection to Postgres is lost, so checkpoints are delayed");
-                self.reporter.control_error = Some(error);
-            }
+            Event::Parking(answer) => self.on_parking(answer, now),
+            Event::Transactions(answer) => self.on_transactions(answer, now),
+            Event::PublicationUnchanged => self.read_state.checking_since = None,
+            Event::Tables(news) => self.on_tables(news),
+            Event::Identified(oid, lineage) => self.on_identified(oid, lineage),
+            Event::Observed(observation) => self.on_observed(*observation, now)?,
+            Event::Synchronous(standbys) => self.on_standbys(standbys).await?,
+            Event::Disconnected(error) => self.on_disconnected(error),
+            Event::SlotReserved => {}
+            Event::PublicationChanged(diagnosis) => return Ok(Some(SessionEnd::PublicationChanged(diagnosis))),
+            Event::ServerStopping(text) => return Ok(Some(SessionEnd::ServerStopping(text))),
+            Event::CheckpointLost(text) => return Err(SessionError::CheckpointLost(text)),
+            Event::Outdated(text) => return Err(SessionError::Outdated(text)),
         }
-        self.report_parked();
         Ok(None)
     }
 

@@ -95,7 +95,8 @@ impl SimulatedControl {
                 ControlConnectionRequest::Ask(question) => {
                     let (world, session, timeline) = (self.world.clone(), session.clone(), self.streamed.timeline);
                     tokio::spawn(async move {
-                        let _ = session.send(visibility::answer(&world, timeline, question).await);
+                        let answer = visibility::answer(&world, timeline, question).await;
+                        let _ = session.send(ControlConnectionEvent::Transactions(answer));
                     });
                     continue;
                 }

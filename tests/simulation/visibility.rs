@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use walpost::config::WaitUntilVisible;
-use walpost::stream::control::{ControlConnectionEvent, TransactionQuestion};
+use walpost::stream::control::{TransactionAnswer, TransactionQuestion};
 use walpost::stream::visibility::Snapshot;
 use walpost::units::Lsn;
 
@@ -13,29 +13,23 @@ use crate::streaming::is_rolled_back;
 use crate::world::{PostgresStatus, SharedWorld, WorldState};
 
 /// Answers the question of a session that streams from `timeline`.
-pub async fn answer(
-    world: &SharedWorld,
-    timeline: Option<u32>,
-    question: TransactionQuestion,
-) -> ControlConnectionEvent {
+pub async fn answer(world: &SharedWorld, timeline: Option<u32>, question: TransactionQuestion) -> TransactionAnswer {
     match question {
-        TransactionQuestion::Snapshot(pause, _) => {
-            ControlConnectionEvent::Snapshot(snapshot(world, timeline, pause).await)
-        }
+        TransactionQuestion::Snapshot(pause, _) => TransactionAnswer::Snapshot(snapshot(world, timeline, pause).await),
         TransactionQuestion::StableTables(_) => {
             let round_trip = world.lock().rng.delay(10..=400);
             world.pass(round_trip).await;
             let is_up = *world.server.borrow() == PostgresStatus::Up;
             let answer =
                 if is_up { Ok(!world.lock().rng.percent(2)) } else { Err("the connection was lost".to_owned()) };
-            ControlConnectionEvent::StableTables(answer)
+            TransactionAnswer::StableTables(answer)
         }
         TransactionQuestion::RolledBack(of) => {
             let round_trip = world.lock().rng.delay(10..=400);
             world.pass(round_trip).await;
             let is_known = *world.server.borrow() == PostgresStatus::Up && !world.lock().rng.percent(15);
             let answer = is_known.then(|| of.xids.into_iter().filter(|xid| is_rolled_back(*xid)).collect());
-            ControlConnectionEvent::RolledBack(answer.ok_or_else(|| "the status is unknown".to_owned()))
+            TransactionAnswer::RolledBack(answer.ok_or_else(|| "the status is unknown".to_owned()))
         }
     }
 }

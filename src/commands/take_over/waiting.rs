@@ -19,8 +19,9 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::predecessor::continuity::TopicGate;
 use crate::features::predecessor::debezium::connector;
 use crate::features::predecessor::debezium::take_over::{PublishedRange, TakeOver};
-use crate::features::republish::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
-use crate::features::republish::slot_publisher::WaitingRowsPublisher;
+use crate::features::republish::PublishError;
+use crate::features::republish::copied_slot::{CopiedSlot, SlotSection, WantedTable};
+use crate::features::republish::slot_publisher::SlotPublisher;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::parking::messages::{ParkedStore, left_behind};
@@ -138,11 +139,7 @@ impl<'a> WaitingEvents<'a> {
         Ok(ends)
     }
 
-    async fn first_rows(
-        &self,
-        section: &SlotSection<'_>,
-        enough: usize,
-    ) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
+    async fn first_rows(&self, section: &SlotSection<'_>, enough: usize) -> Result<BTreeMap<u32, Lsn>, PublishError> {
         CopiedSlot::open(self.postgres, section).await?.first_rows(self.session, enough).await
     }
 
@@ -261,13 +258,13 @@ impl<'a> WaitingEvents<'a> {
         Ok(wanted)
     }
 
-    async fn publisher(&self, outbox: &'a Arc<Outbox>) -> Fallible<WaitingRowsPublisher<'a>> {
+    async fn publisher(&self, outbox: &'a Arc<Outbox>) -> Fallible<SlotPublisher<'a>> {
         let mut sink = KafkaSink::start(outbox.settings())?;
         connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let Checkpoint { slot_name: slot, system_identifier, epoch, .. } = self.checkpoint.clone();
         // Waiting rows must queue behind the messages that a former slot has parked.
         left_behind::inherit(self.session, outbox, &slot).await?;
-        Ok(WaitingRowsPublisher {
+        Ok(SlotPublisher {
             client: self.session,
             outbox,
             tables: KnownTables::of(outbox, self.tables),
@@ -320,13 +317,13 @@ fn unreadable(slot: &str) -> Failure {
     Failure::new(FailureKind::Temporary, reason, ALTERNATIVES)
 }
 
-fn failed(slot: &str, error: CopiedSlotError) -> Failure {
+fn failed(slot: &str, error: PublishError) -> Failure {
     let again = "run this command again, which continues where it stopped";
     let error = match error {
-        CopiedSlotError::Stopped(why) => {
+        PublishError::Stopped(why) => {
             Failure::new(FailureKind::Decision, why.reason, format!("{}; instead of a relay, {again}", why.remedy))
         }
-        CopiedSlotError::Stream(error) => Failure::from(error).with_remedy(format!("{again}; or {ALTERNATIVES}")),
+        PublishError::Stream(error) => Failure::from(error).with_remedy(format!("{again}; or {ALTERNATIVES}")),
         error => error.into(),
     };
     error.context(format!("not all events that are waiting in slot {slot} were published"))

@@ -25,7 +25,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::last_row::LastRowWatch;
 use crate::features::evidence::outbox::find_table;
 use crate::features::recovery::auto_recovery::{self, RecoveryRefusal, Surroundings};
-use crate::features::republish::table_publisher::PublishError;
+use crate::features::republish::PublishError;
 use crate::kafka::KafkaSink;
 use crate::parking;
 use crate::parking::messages::ChangeCounts;

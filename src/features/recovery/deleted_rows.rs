@@ -15,7 +15,8 @@ use crate::database::catalog::{TableFacts, columns};
 use crate::database::rows::reader::TableReader;
 use crate::failure::Fallible;
 use crate::features::evidence::last_row::LastRowWatch;
-use crate::features::republish::copied_slot::{CopiedSlot, CopiedSlotError, RowLookup, SlotSection};
+use crate::features::republish::PublishError;
+use crate::features::republish::copied_slot::{CopiedSlot, RowLookup, SlotSection};
 use crate::message::outbox::Field;
 use crate::pgoutput::Row;
 use crate::pgoutput::oid::UUID;
@@ -144,7 +145,7 @@ impl Recovery<'_> {
         section: &SlotSection<'_>,
         mut surviving: SurvivingRows,
         candidates: &mut MergeCandidates<'_>,
-    ) -> Result<(BTreeMap<u32, Lsn>, bool), CopiedSlotError> {
+    ) -> Result<(BTreeMap<u32, Lsn>, bool), PublishError> {
         let mut slot = CopiedSlot::open_original(&self.connector, section).await?;
         let mut found = BTreeMap::new();
         slot.visit_rows(&self.control, |row, commit_lsn, xid| {

@@ -23,8 +23,9 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::features::evidence::inserted_by::TrustedColumn;
 use crate::features::evidence::last_row::LastRowWatch;
-use crate::features::republish::copied_slot::{CopiedSlot, CopiedSlotError, SlotSection, WantedTable};
-use crate::features::republish::slot_publisher::WaitingRowsPublisher;
+use crate::features::republish::PublishError;
+use crate::features::republish::copied_slot::{CopiedSlot, SlotSection, WantedTable};
+use crate::features::republish::slot_publisher::SlotPublisher;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::parking::messages::ParkedStore;
@@ -159,7 +160,7 @@ impl Recovery<'_> {
                 return Ok(Some((self.begin_progress(plan, to, Some(kept)).await?, snapshots)));
             }
             Ok(()) => PREDATES_PUBLICATION.to_owned(),
-            Err(CopiedSlotError::Stream(StreamError::Server(error))) if !may_pass(Some(&error.sqlstate)) => {
+            Err(PublishError::Stream(StreamError::Server(error))) if !may_pass(Some(&error.sqlstate)) => {
                 // undefined_object refers to the time of the row, although the publication exists again.
                 if !is_kept && error.sqlstate == "42704" { PREDATES_PUBLICATION.to_owned() } else { error.text() }
             }
@@ -297,14 +298,14 @@ impl Recovery<'_> {
         plan: &RecoveryPlan,
         kept: &KeptSlot,
         wanted: &[WantedTable],
-    ) -> Fallible<Result<(), CopiedSlotError>> {
+    ) -> Fallible<Result<(), PublishError>> {
         let is_first = kept.passes == 0;
         let messages = self.outbox.messages.prefix.as_deref().filter(|_| is_first);
         let section = &SlotSection { messages, ..self.section(kept, wanted) };
         self.free_slot(plan).await?;
         // In the old epoch, a position of another timeline would look like a duplicate or a phantom.
         let epoch = plan.checkpoint.epoch + i64::from(!is_same_wal(plan));
-        let mut publisher = WaitingRowsPublisher {
+        let mut publisher = SlotPublisher {
             client: &self.control,
             outbox: &Arc::new(self.outbox.clone()),
             tables: KnownTables::of(self.outbox, section.tables.iter().map(|table| &table.facts)),
@@ -329,7 +330,7 @@ impl Recovery<'_> {
         Ok(result)
     }
 
-    fn unpublished(&self, error: CopiedSlotError) -> Failure {
+    fn unpublished(&self, error: PublishError) -> Failure {
         Failure::from(error).context(format!("not all events of slot {} were published", self.outbox.postgres.slot))
     }
 }

@@ -9,16 +9,14 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use crate::database::state::checkpoint::HoldingCommand;
-use crate::diagnosis::Diagnosis;
-use crate::failure::{Failure, FailureKind};
-use crate::features::republish::table_publisher::PublishError;
+use crate::features::republish::PublishError;
 use crate::names::quote_literal;
-use crate::pgoutput::decoder::{DecodeError, Decoder};
+use crate::pgoutput::decoder::Decoder;
 use crate::pgoutput::{Row, SourceEvent};
 use crate::postgres::replication::connection::Connection;
 use crate::postgres::replication::protocol::{Frame, StandbyStatusUpdate};
 use crate::postgres::replication::stream::Stream;
-use crate::postgres::{Client, ConnectError, Connector, QueryError, StreamError};
+use crate::postgres::{Client, Connector, StreamError};
 use crate::units::Lsn;
 
 mod lookup;
@@ -35,55 +33,6 @@ const APPLICATION_NAME: &str = "walpost take-over";
 const BATCH_FRAMES: usize = 2_000;
 /// The interval between calls of [`CopiedSlot::keep_alive`].
 pub(super) const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(1);
-
-/// The reasons why the waiting rows could not be read or published.
-#[derive(Debug, thiserror::Error)]
-pub enum CopiedSlotError {
-    #[error(transparent)]
-    Connect(#[from] Box<ConnectError>),
-    #[error(transparent)]
-    Stream(#[from] StreamError),
-    #[error("the server sent invalid pgoutput")]
-    Decode(#[from] DecodeError),
-    #[error(transparent)]
-    Query(#[from] QueryError),
-    /// A row cannot be handled, and the user must decide.
-    #[error("{}", .0.reason)]
-    Stopped(Diagnosis),
-    #[error(transparent)]
-    Publish(#[from] PublishError),
-}
-
-impl From<CopiedSlotError> for Failure {
-    fn from(error: CopiedSlotError) -> Failure {
-        match error {
-            CopiedSlotError::Stopped(why) => Failure::diagnosed(FailureKind::Decision, why),
-            CopiedSlotError::Connect(error) => (*error).into(),
-            CopiedSlotError::Query(error) => error.into(),
-            CopiedSlotError::Publish(error) => error.into(),
-            CopiedSlotError::Stream(_) | CopiedSlotError::Decode(_) => {
-                Failure::caused_by(FailureKind::Temporary, error).with_remedy("run this command again")
-            }
-        }
-    }
-}
-
-impl CopiedSlotError {
-    /// Returns the one of `publications` that did not exist at the slot's position, if that is the error. Postgres
-    /// names it only in the text.
-    pub fn missing_publication<'a>(&self, publications: &'a [String]) -> Option<&'a String> {
-        let CopiedSlotError::Stream(StreamError::Server(error)) = self else { return None };
-        let is_part_of_name = |c: char| c.is_alphanumeric() || c == '_';
-        let is_named = |name: &&String| {
-            error.message.match_indices(name.as_str()).any(|(at, _)| {
-                let (before, after) = (&error.message[..at], &error.message[at + name.len()..]);
-                !before.ends_with(is_part_of_name) && !after.starts_with(is_part_of_name)
-            })
-        };
-        let quoted = publications.iter().find(|name| error.message.contains(&format!("\"{name}\"")));
-        quoted.or_else(|| publications.iter().find(is_named)).filter(|_| error.is_unknown_publication())
-    }
-}
 
 /// The part of a slot that is read.
 #[derive(Clone)]
@@ -112,10 +61,7 @@ pub(crate) struct CopiedSlot<'a> {
 }
 
 impl<'a> CopiedSlot<'a> {
-    pub(crate) async fn open(
-        connector: &Connector,
-        section: &SlotSection<'a>,
-    ) -> Result<CopiedSlot<'a>, CopiedSlotError> {
+    pub(crate) async fn open(connector: &Connector, section: &SlotSection<'a>) -> Result<CopiedSlot<'a>, PublishError> {
         CopiedSlot::connect(connector, section, true).await
     }
 
@@ -123,7 +69,7 @@ impl<'a> CopiedSlot<'a> {
     pub(crate) async fn open_original(
         connector: &Connector,
         section: &SlotSection<'a>,
-    ) -> Result<CopiedSlot<'a>, CopiedSlotError> {
+    ) -> Result<CopiedSlot<'a>, PublishError> {
         CopiedSlot::connect(connector, section, false).await
     }
 
@@ -131,7 +77,7 @@ impl<'a> CopiedSlot<'a> {
         connector: &Connector,
         section: &SlotSection<'a>,
         copies: bool,
-    ) -> Result<CopiedSlot<'a>, CopiedSlotError> {
+    ) -> Result<CopiedSlot<'a>, PublishError> {
         let application = if copies { APPLICATION_NAME } else { HoldingCommand::Recover.as_str() };
         let open = async {
             let mut connection = Connection::connect(connector, application).await?;
@@ -166,7 +112,7 @@ impl<'a> CopiedSlot<'a> {
 
     /// Returns the events that have already arrived, without waiting for the stream. The result is empty only if
     /// [`CopiedSlot::readable`] must be awaited, or at the end.
-    pub(crate) async fn take(&mut self, client: &Client) -> Result<VecDeque<SourceEvent>, CopiedSlotError> {
+    pub(crate) async fn take(&mut self, client: &Client) -> Result<VecDeque<SourceEvent>, PublishError> {
         loop {
             let mut events = Vec::new();
             while !self.is_at_end && events.len() < BATCH_FRAMES {
@@ -218,7 +164,7 @@ impl<'a> CopiedSlot<'a> {
     }
 
     /// Returns the first row of the section.
-    pub(crate) async fn first_row(mut self, client: &Client) -> Result<Option<Row>, CopiedSlotError> {
+    pub(crate) async fn first_row(mut self, client: &Client) -> Result<Option<Row>, PublishError> {
         let mut first = None;
         self.visit_rows(client, |row, _, _| {
             first = Some(row);
@@ -234,7 +180,7 @@ impl<'a> CopiedSlot<'a> {
         mut self,
         client: &Client,
         enough: usize,
-    ) -> Result<BTreeMap<u32, Lsn>, CopiedSlotError> {
+    ) -> Result<BTreeMap<u32, Lsn>, PublishError> {
         let mut found = BTreeMap::new();
         self.visit_rows(client, |row, commit_lsn, _| {
             found.entry(row.relation.oid).or_insert(commit_lsn);
@@ -250,7 +196,7 @@ impl<'a> CopiedSlot<'a> {
         &mut self,
         client: &Client,
         mut visit: impl FnMut(Row, Lsn, u32) -> ControlFlow<()>,
-    ) -> Result<(), CopiedSlotError> {
+    ) -> Result<(), PublishError> {
         let mut ticks = tokio::time::interval(KEEP_ALIVE_EVERY);
         let (mut commit_lsn, mut transaction) = (Lsn::INVALID, 0);
         while !self.is_at_end {

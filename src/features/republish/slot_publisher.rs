@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep_until};
 use crate::config::Outbox;
 use crate::database::catalog;
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
-use crate::features::republish::copied_slot::{CopiedSlot, CopiedSlotError, KEEP_ALIVE_EVERY, SlotSection};
-use crate::features::republish::table_publisher::PublishError;
+use crate::features::republish::PublishError;
+use crate::features::republish::copied_slot::{CopiedSlot, KEEP_ALIVE_EVERY, SlotSection};
 use crate::kafka::KafkaSink;
 use crate::message::router::{Router, TableReadingCommand};
 use crate::parking::buffer::ParkingBuffer;
@@ -31,7 +31,7 @@ use crate::units::{Lsn, counted};
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 /// Publishes sections of other relays' slots. It cannot be used again after it has failed to publish a row.
-pub(crate) struct WaitingRowsPublisher<'a> {
+pub(crate) struct SlotPublisher<'a> {
     /// This session must commit synchronously.
     pub client: &'a Client,
     pub outbox: &'a Arc<Outbox>,
@@ -47,7 +47,7 @@ pub(crate) struct WaitingRowsPublisher<'a> {
     pub telemetry: Arc<Telemetry>,
 }
 
-impl WaitingRowsPublisher<'_> {
+impl SlotPublisher<'_> {
     /// Publishes a section, and returns when each of its rows is settled. It calls `save` about once a second with the
     /// position before which all rows are settled.
     pub(crate) async fn publish(
@@ -55,7 +55,7 @@ impl WaitingRowsPublisher<'_> {
         mut slot: CopiedSlot<'_>,
         section: &SlotSection<'_>,
         mut save: impl AsyncFnMut(Lsn) -> Result<(), QueryError>,
-    ) -> Result<(), CopiedSlotError> {
+    ) -> Result<(), PublishError> {
         let (client, outbox, telemetry) = (self.client, &**self.outbox, &*self.telemetry);
         let outbox_name = outbox.postgres.outbox_name().to_owned();
         let receipts = ReceiptStore { outbox_name, queue: ReceiptQueue::default() };
@@ -82,8 +82,7 @@ impl WaitingRowsPublisher<'_> {
         let mut report_at = save_at + PROGRESS_EVERY;
         loop {
             let now = Instant::now();
-            let parked = publisher.step(now, Some((client, &self.parked)), |_| true).await;
-            telemetry.metrics.messages_parked.inc_by(parked.map_err(PublishError::from)?);
+            publisher.step(now, Some((client, &self.parked)), |_| true).await?;
             publisher.observer_mut().flush(std::time::SystemTime::now);
             let uncommitted = publisher.parking().uncommitted();
             let is_open = |publisher: &StreamPublisher| publisher.can_send() && publisher.stopped().is_none();
@@ -147,7 +146,7 @@ impl WaitingRowsPublisher<'_> {
         let stopped = publisher.stopped().cloned();
         publisher.release(|_, _, _, _| {}).await;
         let closed = slot.close().await;
-        stopped.map_or(closed.map_err(CopiedSlotError::from), |why| Err(CopiedSlotError::Stopped(why)))
+        stopped.map_or(closed.map_err(PublishError::from), |why| Err(PublishError::Stopped(why)))
     }
 }
 

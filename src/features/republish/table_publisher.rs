@@ -12,10 +12,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 use crate::config::{Outbox, Settings};
 use crate::database::rows::reader::{TableReader, TableRow};
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
-use crate::diagnosis::Diagnosis;
-use crate::failure::{Failure, FailureKind};
 use crate::features::evidence::last_row::{self, LastRowWatch};
-use crate::features::republish::driving::StepError;
+use crate::features::republish::PublishError;
 use crate::kafka::KafkaSink;
 use crate::message::outbox::is_ahead;
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
@@ -47,45 +45,6 @@ use source::TableMapping;
 pub(crate) use source::ValidatedTable;
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-
-/// The reason why not all rows were published. The published rows stay in Kafka, and the next attempt duplicates them.
-#[derive(Debug, thiserror::Error)]
-pub enum PublishError {
-    #[error("the table could not be read")]
-    Read(#[from] Box<ConnectError>),
-    /// A message cannot be sent, and the user must decide.
-    #[error("{}", .0.reason)]
-    Stopped(Diagnosis),
-    #[error("{}", .0.reason)]
-    ParkingFull(Diagnosis),
-    #[error("the outcome of rows could not be stored")]
-    Parked(#[from] QueryError),
-    #[error("a record was lost between walpost and librdkafka ({0})")]
-    Sink(String),
-}
-
-impl From<StepError> for PublishError {
-    fn from(error: StepError) -> PublishError {
-        match error {
-            StepError::Sink(reason) => PublishError::Sink(reason),
-            StepError::Parking(error) => PublishError::Parked(error),
-        }
-    }
-}
-
-impl From<PublishError> for Failure {
-    fn from(error: PublishError) -> Failure {
-        let (kind, remedy) = match &error {
-            PublishError::Read(error) => (FailureKind::of_reconnection(error), error.remedy()),
-            PublishError::Stopped(diagnosis) | PublishError::ParkingFull(diagnosis) => {
-                (FailureKind::Decision, diagnosis.remedy.clone())
-            }
-            PublishError::Parked(error) => (FailureKind::of_sqlstate(error.sqlstate()), String::new()),
-            PublishError::Sink(_) => (FailureKind::Temporary, String::new()),
-        };
-        Failure::caused_by(kind, error).with_remedy(remedy)
-    }
-}
 
 /// Whether a row from the table was routed, must be queued behind its parked table, or is omitted.
 enum TableRowRouting {
@@ -287,7 +246,7 @@ impl<'a> TablePublisher<'a> {
             let open = publisher.can_send() && !is_full;
             let next_iteration = publisher.next_iteration(now);
             if open && reader.needs_fetch() {
-                reader.fetch().await.map_err(Box::new)?;
+                reader.fetch().await.map_err(PublishError::read)?;
             }
             tokio::select! {
                 biased;
@@ -295,7 +254,7 @@ impl<'a> TablePublisher<'a> {
                 () = queue.filled() => self.write_receipts().await?,
                 // Deliveries free space in the window, so they take precedence over new rows.
                 () = publisher.sink_mut().woken() => {}
-                row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(Box::new)? {
+                row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(PublishError::read)? {
                     self.on_row(&row, layout, &mut publisher, now);
                 },
                 () = sleep_until(next_iteration.unwrap_or(now)), if next_iteration.is_some() => {}

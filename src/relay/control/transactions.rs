@@ -16,7 +16,7 @@ use crate::postgres::query::{self, ParsedText, within};
 use crate::postgres::{Connector, QueryError, SqlSession};
 use crate::relay::control::context::ControlContext;
 use crate::relay::control::replication_check::ReplicationCheck;
-use crate::stream::control::{ControlConnectionEvent, TransactionQuestion};
+use crate::stream::control::{ControlConnectionEvent, TransactionAnswer, TransactionQuestion};
 use crate::stream::visibility::Snapshot;
 use crate::units::Lsn;
 
@@ -61,11 +61,11 @@ impl TransactionWorker {
             }
             self.session.take_if(|session| session.is_closed());
             let was_connected = self.session.is_some();
-            let event = match self.ask(&question).await {
+            let answer = match self.ask(&question).await {
                 Ok(answer) => answer,
                 Err(error) => self.answer_after_error(&question, error).await,
             };
-            let _ = events.send(event);
+            let _ = events.send(ControlConnectionEvent::Transactions(answer));
             // Only the request for a snapshot is repeated at once if it fails.
             let cannot_connect = !was_connected && self.session.is_none();
             if cannot_connect && matches!(question, TransactionQuestion::Snapshot(..)) {
@@ -75,20 +75,20 @@ impl TransactionWorker {
         std::future::pending().await
     }
 
-    async fn answer_after_error(&self, question: &TransactionQuestion, error: String) -> ControlConnectionEvent {
+    async fn answer_after_error(&self, question: &TransactionQuestion, error: String) -> TransactionAnswer {
         match question {
-            TransactionQuestion::Snapshot(..) => ControlConnectionEvent::Snapshot(Err(error)),
-            TransactionQuestion::RolledBack(_) => ControlConnectionEvent::RolledBack(Err(error)),
+            TransactionQuestion::Snapshot(..) => TransactionAnswer::Snapshot(Err(error)),
+            TransactionQuestion::RolledBack(_) => TransactionAnswer::RolledBack(Err(error)),
             // If `max_connections` is used up, the relay could not begin the session of a fallback either.
             TransactionQuestion::StableTables(xid) => {
                 let check = ReplicationCheck::of_condition(self.has_stable_tables(*xid));
                 let are_stable = check.passes(&self.connector, &self.server, Lsn::INVALID).await;
-                ControlConnectionEvent::StableTables(if are_stable { Ok(true) } else { Err(error) })
+                TransactionAnswer::StableTables(if are_stable { Ok(true) } else { Err(error) })
             }
         }
     }
 
-    async fn ask(&mut self, question: &TransactionQuestion) -> Result<ControlConnectionEvent, String> {
+    async fn ask(&mut self, question: &TransactionQuestion) -> Result<TransactionAnswer, String> {
         let session = match self.session.take() {
             Some(session) => session,
             None => connect(&self.connector, &self.server).await?,
@@ -96,14 +96,14 @@ impl TransactionWorker {
         let answer = match question {
             TransactionQuestion::Snapshot(_, committed) => {
                 let slot = &self.outbox.postgres.slot;
-                snapshot(&session, slot, *committed).await.map(Ok).map(ControlConnectionEvent::Snapshot)
+                snapshot(&session, slot, *committed).await.map(Ok).map(TransactionAnswer::Snapshot)
             }
             TransactionQuestion::RolledBack(of) => {
-                within(subtransactions::rolled_back(&session, of)).await.map(Ok).map(ControlConnectionEvent::RolledBack)
+                within(subtransactions::rolled_back(&session, of)).await.map(Ok).map(TransactionAnswer::RolledBack)
             }
             TransactionQuestion::StableTables(xid) => {
                 let (catalogs, statement) = (query::read(&session, "the catalogs"), self.has_stable_tables(*xid));
-                within(catalogs.one(&statement, &[])).await.map(Ok).map(ControlConnectionEvent::StableTables)
+                within(catalogs.one(&statement, &[])).await.map(Ok).map(TransactionAnswer::StableTables)
             }
         };
         let answer = answer.map_err(|error| error.text())?;

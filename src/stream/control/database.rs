@@ -50,11 +50,15 @@ pub enum TableCheck {
 }
 
 /// The facts that the worker reads at each poll.
+#[derive(Debug)]
 pub struct Observation {
+    /// `None` if the slot no longer exists.
     pub slot: Option<SlotFacts>,
+    /// Whether events may have committed since the previous poll. They precede the end of the WAL in `slot`.
     pub may_have_new_events: bool,
     /// The position at which other shards take over.
     pub closes_at: Option<Lsn>,
+    /// The planner's estimate of the table's rows, or `None` if the table was never analyzed.
     pub estimated_rows: Option<f64>,
     /// Whether a command is waiting for the checkpoint to advance.
     pub is_awaited: bool,

@@ -17,6 +17,7 @@ use crate::database::state::checkpoint::CheckpointOutcome;
 use crate::parking::gaps;
 use crate::parking::messages::RetryBatchResults;
 use crate::parking::queues::ParkedMessage;
+use crate::parking::requests::{ParkingAnswer, ParkingRequest};
 use crate::postgres::ErrorKind;
 use crate::units::Lsn;
 
@@ -110,7 +111,6 @@ impl<D: ControlDatabase> ControlWorker<D> {
             }
             // Reconnecting at once distinguishes a server that shuts down from one that only ended this connection.
             connection = self.reconnect(was_terminated, &mut delays).await;
-            self.emit(Event::Connected);
         }
     }
 
@@ -204,7 +204,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
             // The newest position covers all earlier ones.
             Request::Checkpoint(lsn) => self.wanted = Some(lsn),
             Request::Received(lsn) => self.received = self.received.max(lsn),
-            Request::CountParked => self.needs_recount = true,
+            Request::Parking(ParkingRequest::Count) => self.needs_recount = true,
             request => self.todo.push_back(request),
         }
     }
@@ -237,7 +237,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
         if self.needs_recount {
             let size = self.database.parked_size(connection).await?;
             self.needs_recount = false;
-            self.emit(Event::ParkedSize(size));
+            self.emit(Event::Parking(ParkingAnswer::Counted(size)));
         }
         Ok(())
     }
@@ -275,30 +275,45 @@ impl<D: ControlDatabase> ControlWorker<D> {
                 // The connection must stay open and idle until the relay drops its end, which aborts this task.
                 std::future::pending().await
             }
-            Request::Park(messages) => self.park(connection, messages).await,
-            Request::FindResolved { skipped_topics } => {
-                let messages = self.database.resolved(connection, skipped_topics).await?;
-                if messages.iter().any(|message| message.is_gap(gaps::CLOSED)) {
-                    // Another connection has parked the rows of the gap.
-                    self.needs_recount = true;
-                }
-                Ok(Event::Resolved(messages))
-            }
-            Request::Settle(outcome) => self.settle(connection, outcome).await,
+            Request::Parking(request) => self.execute_parking(connection, request).await.map(Event::Parking),
             Request::CheckPublication => Ok(self.check(connection).await?.unwrap_or(Event::PublicationUnchanged)),
             Request::Identify(oid) => Ok(Event::Identified(*oid, self.database.identify(connection, *oid).await?)),
             Request::RecordAncestor(name) => {
                 Ok(Event::PublicationChanged(self.database.record_ancestor(connection, name).await?))
             }
-            Request::Checkpoint(_) | Request::Received(_) | Request::CountParked | Request::Ask(_) => {
+            Request::Checkpoint(_) | Request::Received(_) | Request::Ask(_) => {
                 unreachable!("these requests are never queued")
             }
         }
     }
 
-    async fn park(&mut self, connection: &D::Connection, messages: &[ParkedMessage]) -> Result<Event, ConnectionEnd> {
+    async fn execute_parking(
+        &mut self,
+        connection: &D::Connection,
+        request: &ParkingRequest,
+    ) -> Result<ParkingAnswer, ConnectionEnd> {
+        match request {
+            ParkingRequest::Park(messages) => self.park(connection, messages).await,
+            ParkingRequest::Find { skipped_topics } => {
+                let messages = self.database.resolved(connection, skipped_topics).await?;
+                if messages.iter().any(|message| message.is_gap(gaps::CLOSED)) {
+                    // Another connection has parked the rows of the gap.
+                    self.needs_recount = true;
+                }
+                Ok(ParkingAnswer::Found(messages))
+            }
+            ParkingRequest::Settle(outcome) => self.settle(connection, outcome).await,
+            ParkingRequest::Count => unreachable!("a count follows the queued requests"),
+        }
+    }
+
+    async fn park(
+        &mut self,
+        connection: &D::Connection,
+        messages: &[ParkedMessage],
+    ) -> Result<ParkingAnswer, ConnectionEnd> {
         if let Some(objection) = self.database.objection_to_parking(connection, messages).await? {
-            return Ok(Event::NotParked(objection));
+            return Ok(ParkingAnswer::Refused(objection));
         }
         let answer = self.database.park(connection, messages).await;
         // A statement whose response was lost, in this session or in the previous one, may have parked the others.
@@ -307,14 +322,14 @@ impl<D: ControlDatabase> ControlWorker<D> {
             self.needs_recount = true;
         }
         let (added, flushed) = answer??;
-        Ok(Event::Parked { added, flushed })
+        Ok(ParkingAnswer::Parked { added, flushed })
     }
 
     async fn settle(
         &mut self,
         connection: &D::Connection,
         outcome: &RetryBatchResults,
-    ) -> Result<Event, ConnectionEnd> {
+    ) -> Result<ParkingAnswer, ConnectionEnd> {
         // The receipts of these messages may still be queued.
         self.database.write_settled(connection).await?;
         let answer = self.database.settle(connection, outcome).await;
@@ -322,7 +337,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
             self.needs_recount = true;
         }
         let (gone, empty) = answer?;
-        Ok(Event::Settled { gone, empty })
+        Ok(ParkingAnswer::Settled { gone, empty })
     }
 
     /// Checks the checkpoint, the publication and the tables. Returns the event that ends the session, if it must end.
@@ -382,20 +397,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
             self.emit(event);
         }
         let observed = self.database.observe(connection).await?;
-        let end_of_wal = observed.slot.as_ref().and_then(|slot| slot.current_lsn);
-        if observed.may_have_new_events
-            && let Some(end) = end_of_wal
-        {
-            self.emit(Event::EventsWritten(end));
-        }
-        if let Some(at) = observed.closes_at {
-            self.emit(Event::Closes(at));
-        }
-        if observed.is_awaited {
-            self.emit(Event::CheckpointAwaited);
-        }
-        self.emit(Event::Slot(observed.slot.map(Box::new)));
-        self.emit(Event::Rows(observed.estimated_rows));
+        self.emit(Event::Observed(Box::new(observed)));
         self.database.write_status(connection).await?;
         if let Some(refusal) = self.database.shutdown_refusal(connection).await? {
             self.emit(Event::ServerStopping(refusal));

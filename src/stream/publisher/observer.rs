@@ -16,6 +16,7 @@ pub(crate) trait PublishObserver {
     fn failed(&mut self, _reason: &'static str) {}
     fn skipped(&mut self);
     fn parked(&mut self, _: &ParkingCause) {}
+    fn committed_as_parked(&mut self, _messages: u64) {}
     fn dead_lettered(&mut self) {}
 }
 

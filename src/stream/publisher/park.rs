@@ -295,16 +295,15 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.stopped = Some(objection);
     }
 
-    /// Settles the rows of the batch that was committed, and returns their number.
-    pub(crate) fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) -> u64 {
+    /// Settles the rows of the batch that was committed.
+    pub(crate) fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) {
         let tickets = self.parking.on_committed(added, flushed);
-        let count = tickets.len() as u64;
+        self.observer.committed_as_parked(tickets.len() as u64);
         for ticket in tickets {
             self.window.tracker.delivered(ticket);
         }
         self.retries.on_parked();
         self.rows_settled = true;
         self.last_delivery = Instant::now();
-        count
     }
 }

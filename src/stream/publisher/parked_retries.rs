@@ -18,8 +18,9 @@ use tokio::time::Instant;
 use crate::kafka::{BlockedTopic, KafkaSink, Ticket};
 use crate::message::router::Record;
 use crate::parking::buffer::ParkingBuffer;
-use crate::parking::messages::{ActionableMessage, ParkedAction, ParkedSize, RetryBatchResults};
+use crate::parking::messages::{ActionableMessage, ParkedAction, ParkedSize};
 use crate::parking::queues::{OrderingScope, ParkedLimits, ParkedQueues};
+use crate::parking::requests::ParkingRequest;
 use crate::stream::publisher::TOPIC_PATIENCE;
 use crate::stream::window::Window;
 use crate::units::Lsn;
@@ -35,16 +36,6 @@ pub(crate) use record::{CurrentTables, RetryRecords};
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// A full table is counted at this interval, because the slot's previous holder may have removed messages late.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
-
-/// What the caller must do in `walpost.parked_messages`.
-pub(crate) enum RetryRequest {
-    /// Find the messages to publish or discard. Those of `skipped_topics` can only be discarded.
-    Find { skipped_topics: Vec<String> },
-    /// Store the outcome of a round.
-    Settle(RetryBatchResults),
-    /// Count the messages.
-    Count,
-}
 
 /// What the retries must know about the stream beside which they run.
 #[derive(Clone, Copy)]
@@ -178,7 +169,7 @@ impl ParkedRetries {
         window: &mut Window<'_>,
         parking: &ParkingBuffer,
         now: Instant,
-    ) -> Option<RetryRequest> {
+    ) -> Option<ParkingRequest> {
         if is_stopped {
             // The sink would hold the retries indefinitely behind the row that stopped the relay.
             self.batch.withdraw(window, |_| true);
@@ -193,7 +184,7 @@ impl ParkedRetries {
         }
         if parking.full && self.count_at.is_none_or(|at| now >= at) {
             self.count_at = Some(now + COUNT_EVERY);
-            return Some(RetryRequest::Count);
+            return Some(ParkingRequest::Count);
         }
         if self.is_poll_due(stream, is_stopped, &parking.queues, now) {
             return Some(self.begin_poll(window.sink, parking, now));
@@ -203,7 +194,7 @@ impl ParkedRetries {
         }
         let outcome = self.batch.take_outcome()?;
         self.phase = RetryPhase::WritingOutcome;
-        Some(RetryRequest::Settle(outcome))
+        Some(ParkingRequest::Settle(outcome))
     }
 
     fn is_poll_due(&self, stream: StreamState, is_stopped: bool, queues: &ParkedQueues, now: Instant) -> bool {
@@ -223,7 +214,7 @@ impl ParkedRetries {
         self.poll_at.is_none_or(|at| now >= at)
     }
 
-    fn begin_poll(&mut self, sink: &mut KafkaSink, parking: &ParkingBuffer, now: Instant) -> RetryRequest {
+    fn begin_poll(&mut self, sink: &mut KafkaSink, parking: &ParkingBuffer, now: Instant) -> ParkingRequest {
         self.phase = RetryPhase::Polling;
         let skipped_topics = self.awaited.look_up(sink, now);
         self.fully_polled.clear();
@@ -233,7 +224,7 @@ impl ParkedRetries {
                 self.fully_polled.insert(topic.clone());
             }
         }
-        RetryRequest::Find { skipped_topics }
+        ParkingRequest::Find { skipped_topics }
     }
 
     /// Begins a round with the result of a poll. Without `records`, messages can only be discarded. Returns the number of

@@ -4,9 +4,9 @@ use tokio::time::Instant;
 
 use super::{PublishObserver, Publisher};
 use crate::kafka::BlockedTopic;
-use crate::parking::messages::{ActionableMessage, ParkedSize};
-use crate::parking::queues::OrderingScope;
-use crate::stream::publisher::parked_retries::{CurrentTables, RetryRecords, RetryRequest, StreamState};
+use crate::parking::messages::ActionableMessage;
+use crate::parking::requests::{ParkingAnswer, ParkingRequest};
+use crate::stream::publisher::parked_retries::{CurrentTables, RetryRecords, StreamState};
 
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Makes reading wait until no parked message is left to retry, because the previous session could not park more.
@@ -43,7 +43,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Advances the round of retries. Returns what the caller must do for it.
-    pub(crate) fn retry_parked(&mut self, stream: StreamState, now: Instant) -> Option<RetryRequest> {
+    pub(crate) fn retry_parked(&mut self, stream: StreamState, now: Instant) -> Option<ParkingRequest> {
         let is_stopped = self.stopped.is_some();
         if let Some(request) = self.retries.next_request(stream, is_stopped, &mut self.window, &self.parking, now) {
             return Some(request);
@@ -55,8 +55,42 @@ impl<O: PublishObserver> Publisher<'_, O> {
         None
     }
 
-    /// Handles the answer to [`RetryRequest::Find`].
-    pub(crate) fn on_resolved(&mut self, messages: Vec<ActionableMessage>, tables: CurrentTables<'_>, now: Instant) {
+    /// Handles the answer to a request. Returns whether a new session must begin with the parked messages, because the
+    /// publisher has stopped at the parking limits and there may now be space.
+    pub(crate) fn on_answer(&mut self, answer: ParkingAnswer, tables: CurrentTables<'_>, now: Instant) -> bool {
+        let is_full = self.parking.full;
+        match answer {
+            ParkingAnswer::Parked { added, flushed } => {
+                self.on_parked(added, flushed);
+                false
+            }
+            ParkingAnswer::Refused(objection) => {
+                self.on_not_parked(objection);
+                false
+            }
+            // The publisher may have stopped inside a transaction, where nothing can be retried.
+            ParkingAnswer::Found(messages) if is_full && !messages.is_empty() => true,
+            ParkingAnswer::Found(messages) => {
+                let waited_for_deferred = self.waits_for_deferred();
+                self.on_found(messages, tables, now);
+                waited_for_deferred && !self.waits_for_deferred()
+            }
+            ParkingAnswer::Settled { gone, empty } => {
+                self.parking.on_removed(gone, &empty);
+                self.retries.on_settled(gone, &self.parking.queues, self.window.sink, now);
+                is_full && gone.messages > 0
+            }
+            // Deletions whose response was lost have freed space, and a poll may find nothing.
+            ParkingAnswer::Counted(size) => {
+                let queues = &mut self.parking.queues;
+                let has_shrunk = size.messages < queues.messages() || size.bytes < queues.bytes();
+                queues.resize(size.messages, size.bytes);
+                is_full && has_shrunk
+            }
+        }
+    }
+
+    fn on_found(&mut self, messages: Vec<ActionableMessage>, tables: CurrentTables<'_>, now: Instant) {
         let mut records = None;
         if self.stopped.is_none() {
             records = Some(RetryRecords { outbox: self.outbox, router: self.router, tables });
@@ -65,19 +99,5 @@ impl<O: PublishObserver> Publisher<'_, O> {
         for _ in 0..skipped_rows {
             self.observer.skipped();
         }
-    }
-
-    /// Handles the answer to [`RetryRequest::Settle`].
-    pub(crate) fn on_retries_settled(&mut self, removed: ParkedSize, empty: &[OrderingScope], now: Instant) {
-        self.parking.on_removed(removed, empty);
-        self.retries.on_settled(removed, &self.parking.queues, self.window.sink, now);
-    }
-
-    /// Handles the answer to [`RetryRequest::Count`]. Returns whether there is space again after the limits were reached.
-    pub(crate) fn on_parked_size(&mut self, size: ParkedSize) -> bool {
-        let queues = &mut self.parking.queues;
-        let has_shrunk = size.messages < queues.messages() || size.bytes < queues.bytes();
-        queues.resize(size.messages, size.bytes);
-        self.parking.full && has_shrunk
     }
 }

@@ -7,8 +7,9 @@ use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{PoisonError, PoisonReason};
 use crate::message::router::TableReadingCommand;
 use crate::parking::queues::{ParkedQueues, ParkingCause};
+use crate::parking::requests::ParkingRequest;
 use crate::stream::ack::ROW_OVERHEAD;
-use crate::stream::publisher::parked_retries::{RetryRequest, StreamState};
+use crate::stream::publisher::parked_retries::StreamState;
 
 type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
 
@@ -87,7 +88,7 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
             assert!(publisher.parking.full && publisher.stopped.is_some());
             // The slot's previous holder may still delete messages, which only a new count reveals.
             let request = publisher.retry_parked(StreamState::NO_STREAM, Instant::now());
-            assert!(matches!(request, Some(RetryRequest::Count)));
+            assert!(matches!(request, Some(ParkingRequest::Count)));
         },
     );
 }

@@ -93,6 +93,10 @@ impl PublishObserver for PublishMetricsRecorder<'_> {
         self.metrics.failed(reason);
     }
 
+    fn committed_as_parked(&mut self, messages: u64) {
+        self.metrics.messages_parked.inc_by(messages);
+    }
+
     fn skipped(&mut self) {
         self.metrics.messages_skipped.inc();
     }

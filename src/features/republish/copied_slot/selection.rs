@@ -5,13 +5,14 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::RowLookup;
 use super::operand::Operand;
-use super::{CopiedSlotError, RowLookup};
 use crate::database::catalog::lineage::{self, TableParts};
 use crate::database::catalog::row_filter::RowFilter;
 use crate::database::catalog::{PublicationFacts, TableFacts};
 use crate::database::state::table_list::some_of;
 use crate::diagnosis::Diagnosis;
+use crate::features::republish::PublishError;
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{Relation, Row, SourceEvent};
@@ -66,7 +67,7 @@ impl WantedTable {
     }
 
     /// Returns for each row whether it is selected. The result is empty if there is no condition.
-    async fn selects(&self, client: &Client, rows: &[&Row]) -> Result<Vec<bool>, CopiedSlotError> {
+    async fn selects(&self, client: &Client, rows: &[&Row]) -> Result<Vec<bool>, PublishError> {
         let mut verdicts = Vec::new();
         if let Some(lookup) = &self.lookup {
             let operands = Vec::from_iter(rows.iter().map(|row| lookup.operands(&self.facts, row)));
@@ -89,7 +90,7 @@ impl WantedTable {
         filter: &str,
         used: &[Operand<'_>],
         rows: &[&Row],
-    ) -> Result<Vec<bool>, CopiedSlotError> {
+    ) -> Result<Vec<bool>, PublishError> {
         let table = self.facts.sql();
         let places: Vec<i64> = (0..).take(rows.len()).collect();
         let mut typed = vec!["walpost_place".to_owned()];
@@ -105,7 +106,7 @@ impl WantedTable {
                 return Ok(vec![true; rows.len()]);
             }
             values.push(texts.ok_or_else(|| {
-                CopiedSlotError::Stopped(Diagnosis::new(
+                PublishError::Stopped(Diagnosis::new(
                     format!("the row filter {filter} needs the column {name}, which the waiting rows of {table} lack"),
                     "start the connector, so that it publishes these rows",
                 ))
@@ -159,7 +160,7 @@ impl<'a> RowSelector<'a> {
         &mut self,
         client: &Client,
         events: Vec<SourceEvent>,
-    ) -> Result<VecDeque<SourceEvent>, CopiedSlotError> {
+    ) -> Result<VecDeque<SourceEvent>, PublishError> {
         let mut wanted = Vec::new();
         for event in events {
             match &event {

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::{PublishError, TablePublisher};
+use super::TablePublisher;
 use crate::config::Outbox;
 use crate::failure::Fallible;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::parking::messages::RequestWatch;
-use crate::stream::publisher::parked_retries::{CurrentTables, RetryRequest, StreamState};
+use crate::parking::requests::{ParkingAnswer, ParkingRequest};
+use crate::stream::publisher::parked_retries::{CurrentTables, StreamState};
 use crate::stream::publisher::{Publisher, PublisherMode};
 use crate::stream::session::KnownTables;
 use crate::units::Lsn;
@@ -35,23 +36,27 @@ impl TablePublisher<'_> {
         let tables = CurrentTables { outbox: tables.outbox(), called: &|was| tables.called(was) };
         while !publisher.parking().queues.is_empty() && publisher.stopped().is_none() {
             let now = Instant::now();
-            publisher.step(now, None, |_| false).await.map_err(PublishError::from)?;
-            match publisher.retry_parked(StreamState::NO_STREAM, now) {
-                Some(RetryRequest::Find { skipped_topics }) => {
+            publisher.step(now, None, |_| false).await?;
+            let answer = match publisher.retry_parked(StreamState::NO_STREAM, now) {
+                Some(ParkingRequest::Find { skipped_topics }) => {
                     requests.skip(&skipped_topics);
                     let messages = requests.resolved(client, store).await?;
                     if messages.is_empty() {
                         break;
                     }
-                    publisher.on_resolved(messages, tables, now);
+                    ParkingAnswer::Found(messages)
                 }
-                Some(RetryRequest::Settle(outcome)) => {
+                Some(ParkingRequest::Settle(outcome)) => {
                     let (gone, empty) = store.settle(client, &outcome, receipts).await?;
                     requests.on_settled(&outcome, &empty);
-                    publisher.on_retries_settled(gone, &empty, now);
+                    ParkingAnswer::Settled { gone, empty }
                 }
-                _ => _ = timeout(ITERATION_EVERY, publisher.sink_mut().woken()).await,
-            }
+                _ => {
+                    _ = timeout(ITERATION_EVERY, publisher.sink_mut().woken()).await;
+                    continue;
+                }
+            };
+            publisher.on_answer(answer, tables, now);
         }
         publisher.release(|_, _, _, _| {}).await;
         Ok(())

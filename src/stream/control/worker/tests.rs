@@ -22,7 +22,7 @@ async fn steps(script: Script, requests: impl IntoIterator<Item = Request>) -> S
     let database = ScriptedDatabase::new(script, emitted);
     let worker = ControlWorker::new(&database, streamed_server(), receiver, events);
     timeout(Duration::from_secs(60), worker.run(streamed_server())).await.expect("the worker ends");
-    database.into_steps().join(" ").replace(BEGIN, "begin").replace("Disconnected connect Connected", "reconnect")
+    database.into_steps().join(" ").replace(BEGIN, "begin").replace("Disconnected connect", "reconnect")
 }
 
 fn failing(failures: &'static [&'static str]) -> Script {
@@ -30,7 +30,7 @@ fn failing(failures: &'static [&'static str]) -> Script {
 }
 
 fn park() -> Request {
-    Request::Park(vec![ParkedMessage {
+    Request::Parking(ParkingRequest::Park(vec![ParkedMessage {
         position: StreamPosition::default(),
         message_id: None,
         identity: None,
@@ -40,7 +40,7 @@ fn park() -> Request {
         headers: Vec::new(),
         row: None,
         state: ParkingCause::because("null_key", "the key is NULL"),
-    }])
+    }]))
 }
 
 #[tokio::test(start_paused = true)]
@@ -55,7 +55,7 @@ async fn a_checkpoint_follows_its_receipts_and_precedes_its_event_and_the_sign_o
 async fn a_checkpoint_is_repeated_with_its_receipts_after_a_lost_connection() {
     assert_eq!(
         steps(failing(&["write_settled", "connect"]), [CHECKPOINT]).await,
-        "begin write_settled Disconnected connect reconnect begin write_settled write_checkpoint Checkpointed(20)"
+        "begin write_settled reconnect reconnect begin write_settled write_checkpoint Checkpointed(20)"
     );
     assert_eq!(
         steps(failing(&["write_checkpoint"]), [CHECKPOINT]).await,
@@ -81,10 +81,10 @@ async fn a_refused_checkpoint_is_not_reported_as_written() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_request_keeps_its_place_in_the_queue() {
-    let requests = [Request::FindResolved { skipped_topics: Vec::new() }, park()];
+    let requests = [Request::Parking(ParkingRequest::Find { skipped_topics: Vec::new() }), park()];
     assert_eq!(
         steps(failing(&["resolved"]), requests).await,
-        "begin resolved reconnect begin resolved Resolved park Parked(1)"
+        "begin resolved reconnect begin resolved Found park Parked(1)"
     );
 }
 
@@ -117,11 +117,11 @@ async fn nothing_is_written_to_a_server_that_has_lost_a_recorded_position() {
 async fn the_parked_messages_are_recounted_after_a_lost_response() {
     assert_eq!(
         steps(failing(&["park", "parked_size"]), [park()]).await,
-        "begin park reconnect begin park Parked(0) parked_size reconnect begin parked_size ParkedSize(1)"
+        "begin park reconnect begin park Parked(0) parked_size reconnect begin parked_size Counted(1)"
     );
     assert_eq!(
-        steps(failing(&["settle"]), [Request::Settle(RetryBatchResults::default())]).await,
-        "begin write_settled settle reconnect begin write_settled settle Settled parked_size ParkedSize(0)"
+        steps(failing(&["settle"]), [Request::Parking(ParkingRequest::Settle(RetryBatchResults::default()))]).await,
+        "begin write_settled settle reconnect begin write_settled settle Settled parked_size Counted(0)"
     );
 }
 
@@ -130,11 +130,11 @@ async fn a_failed_check_is_answered_only_when_another_has_passed() {
     let failed = "begin identity compare Disconnected check_without_connection";
     assert_eq!(
         steps(failing(&["compare"]), [Request::CheckPublication]).await,
-        format!("{failed} connect Connected begin identity compare check_tables Tables PublicationUnchanged")
+        format!("{failed} connect begin identity compare check_tables Tables PublicationUnchanged")
     );
     let script = Script { passes_without_connection: true, ..failing(&["compare"]) };
     assert_eq!(
         steps(script, [Request::CheckPublication]).await,
-        format!("{failed} PublicationUnchanged connect Connected begin")
+        format!("{failed} PublicationUnchanged connect begin")
     );
 }

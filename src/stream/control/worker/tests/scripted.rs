@@ -14,6 +14,7 @@ use crate::diagnosis::Diagnosis;
 use crate::names::TableName;
 use crate::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
 use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::parking::requests::ParkingAnswer;
 use crate::postgres::ErrorKind;
 use crate::stream::control::database::{
     Answer, CheckpointLost, ConnectionFailure, ControlDatabase, FingerprintChange, Observation, SynchronousStandbys,
@@ -77,9 +78,10 @@ impl ScriptedDatabase {
         while let Ok(event) = self.events.borrow_mut().try_recv() {
             self.steps.borrow_mut().push(match event {
                 Event::Checkpointed(lsn) => format!("Checkpointed({})", lsn.0),
-                Event::Parked { added, .. } => format!("Parked({})", added.messages),
-                Event::ParkedSize(size) => format!("ParkedSize({})", size.messages),
-                other => format!("{other:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
+                Event::Parking(ParkingAnswer::Parked { added, .. }) => format!("Parked({})", added.messages),
+                Event::Parking(ParkingAnswer::Counted(size)) => format!("Counted({})", size.messages),
+                Event::Parking(other) => variant_name(&other),
+                other => variant_name(&other),
             });
         }
     }
@@ -232,4 +234,8 @@ impl ControlDatabase for &ScriptedDatabase {
         self.run("shutdown_refusal")?;
         Ok(None)
     }
+}
+
+fn variant_name(value: &impl std::fmt::Debug) -> String {
+    format!("{value:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }
