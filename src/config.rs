@@ -13,7 +13,6 @@
 //! - `show`, `template`, `reference` and `schema` print the settings, and `import` translates a Debezium connector.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -48,6 +47,7 @@ mod tables;
 pub(crate) mod template;
 #[cfg(test)]
 mod tests;
+mod topics;
 mod values;
 
 pub use assignment::EffectiveSetting;
@@ -66,6 +66,7 @@ pub use table_list::{ListedTable, TABLES_MAX, TableEntry, TableList, TableOrigin
 pub use table_settings::TableSettings;
 pub(crate) use tables::is_per_table;
 pub(crate) use tables::section as table_section;
+pub use topics::{Topics, TopicsCreate};
 
 /// Parses a duration on the command line, in the same syntax as the settings, such as `100ms` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
@@ -180,41 +181,6 @@ pub enum ProducerKind {
     Librdkafka,
     /// walpost's own producer, which sends all ready partitions of a broker in one request.
     Direct,
-}
-
-/// The policy for topics that do not exist.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TopicsCreate {
-    /// The broker creates a missing topic if its `auto.create.topics.enable` allows it.
-    Broker,
-    Never,
-    /// walpost creates a missing topic with these numbers.
-    Create {
-        partitions: u16,
-        /// The replication factor. As in Kafka's protocol, -1 selects the broker's default.
-        replication: i16,
-    },
-}
-
-impl fmt::Display for TopicsCreate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TopicsCreate::Broker => f.write_str("broker"),
-            TopicsCreate::Never => f.write_str("never"),
-            TopicsCreate::Create { partitions, replication } => {
-                write!(f, "partitions={partitions},replication={replication}")
-            }
-        }
-    }
-}
-
-/// The section `[topics]`, which controls the creation of topics and their replicas.
-#[derive(Clone, Debug)]
-pub struct Topics {
-    pub create: TopicsCreate,
-    /// The configuration of the topics that walpost creates.
-    pub config: BTreeMap<String, String>,
-    pub allow_single_replica: bool,
 }
 
 /// The section `[route]`, which selects the rows to publish and their topics and partitions.
@@ -350,7 +316,7 @@ pub struct ParkedLimits {
 /// The section `[dead_letter]`, which applies with [`OnPoison::DeadLetter`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
-    /// The topic that receives dead letters.
+    /// The topic that receives dead letters, without `topics.prefix`.
     pub topic: String,
 }
 

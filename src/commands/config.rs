@@ -119,7 +119,7 @@ fn component_problems(loaded: &LoadedConfig) -> Vec<Problem> {
     let template = Router::new(&Outbox::declared(&loaded.settings))
         .err()
         .map(|error| problem(loaded, "route.topic", error.text()));
-    let dead_letter = check_topic_name(loaded.settings.dead_letter.topic.as_bytes())
+    let dead_letter = check_topic_name(loaded.settings.dead_letter_topic().as_bytes())
         .err()
         .filter(|_| loaded.settings.on_poison == OnPoison::DeadLetter)
         .map(|why| problem(loaded, "dead_letter.topic", format!("this is not a valid topic name: {why}")));

@@ -93,6 +93,10 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     Schema::read(&session).await?.require_usable()?;
     let outbox = &relay_settings::follow(&session, settings, NO_EVIDENCE, args.json, out).await?;
     outbox::require_id_header(outbox)?;
+    if let Some(topic) = args.to.as_ref().filter(|topic| !topic.starts_with(&outbox.topics.prefix)) {
+        let reason = format!("--to {topic} does not begin with topics.prefix, which is {:?}", outbox.topics.prefix);
+        return Err(Failure::new(FailureKind::Usage, reason, format!("use --to {}", outbox.topics.prefixed(topic))));
+    }
     if args.to.is_none() && !args.dry_run {
         copies::require_original(&session, outbox).await?;
     }

@@ -105,6 +105,7 @@ async fn run(mut settings: Settings, args: &RunArgs, events: Events) -> Fallible
         slot = outbox.postgres.slot,
         publication = outbox.postgres.publication,
         topic = template,
+        topic_prefix = Some(&*outbox.topics.prefix).filter(|prefix| !prefix.is_empty()),
         partitioner = ?outbox.route.partitioner,
         producer = ?outbox.kafka.producer,
         "walpost is starting"

@@ -53,7 +53,12 @@ fn blank() -> Settings {
         shard: None,
         postgres: Postgres::default(),
         kafka: Kafka::default(),
-        topics: Topics { create: TopicsCreate::Broker, config: BTreeMap::new(), allow_single_replica: false },
+        topics: Topics {
+            prefix: String::new(),
+            create: TopicsCreate::Broker,
+            config: BTreeMap::new(),
+            allow_single_replica: false,
+        },
         route: Route { partitioner: Partitioner::Murmur2, on_moved_keys: OnMovedKeys::Stop },
         headers: Headers::default(),
         read_back: true,

@@ -21,7 +21,8 @@ pub use vanished::VanishedSetting;
 
 const MESSAGES_PREFIX: &str = "messages.prefix";
 /// The settings that decide a record or its destination, as keys or prefixes of keys.
-const DECIDING: [&str; 6] = ["preset", "route.topic", "route.partitioner", "columns.", "headers.", "connect."];
+const DECIDING: [&str; 7] =
+    ["preset", "topics.prefix", "route.topic", "route.partitioner", "columns.", "headers.", "connect."];
 /// These are stored too, but a command that is given another value still produces the relay's records.
 const ACCOMPANYING: [&str; 7] =
     [MESSAGES_PREFIX, "name", "skip_marked_rows", "postgres.publication", "on_null_", "after_publish", "topics."];

@@ -87,7 +87,9 @@ pub static SETTINGS: &[Setting] = &[
     Setting::new(
         "name",
         text!(printable, name),
-        "The name of the relay. All processes that share a slot must use the same name, which the checkpoint stores",
+        "The name of the service whose outbox is relayed, as it appears in alerts, on the dashboard and in traces. All \
+         processes that share a slot must use the same name. The checkpoint stores it, so run `walpost setup --adopt` \
+         when you change it",
     )
     .flag("name")
     .default("walpost"),
@@ -262,6 +264,7 @@ pub static SETTINGS: &[Setting] = &[
          topics queue up on the existing ones. Each producer opens one connection to each broker",
     )
     .default("8"),
+    topics::PREFIX,
     topics::CREATE,
     topics::CONFIG,
     topics::ALLOW_SINGLE_REPLICA,

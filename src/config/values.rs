@@ -50,6 +50,22 @@ pub(crate) fn listen(text: &str) -> Result<Option<SocketAddr>, String> {
     }
 }
 
+/// Checks that valid topic names can begin with `text`.
+pub(crate) fn topic_prefix(text: &str) -> Result<(), String> {
+    const BYTES_MAX: usize = 200;
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '.' | '_' | '-');
+    if !text.chars().all(is_allowed) {
+        return Err("the prefix of a topic may contain only letters, digits, '.', '_' and '-'".to_owned());
+    }
+    if text.starts_with("__") {
+        return Err("topics that begin with __ are reserved for Kafka".to_owned());
+    }
+    if text.len() > BYTES_MAX {
+        return Err(format!("the prefix of a topic may have at most {BYTES_MAX} characters"));
+    }
+    Ok(())
+}
+
 /// Parses `broker`, `never`, or a value such as `partitions=6,replication=3`.
 pub(crate) fn topics_create(text: &str) -> Result<TopicsCreate, String> {
     const FORM: &str = "broker, never or partitions=6,replication=3";

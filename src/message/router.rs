@@ -102,6 +102,8 @@ impl SkipReason {
 /// Builds Kafka records from messages. Each relation must be bound before its first row is routed.
 #[derive(Debug)]
 pub struct Router {
+    /// The value of `topics.prefix`.
+    prefix: String,
     template: Template,
     /// Only the default template gives way to a column that is named like a topic.
     template_is_default: bool,
@@ -131,6 +133,7 @@ impl Router {
     /// Creates a router for the rows of one table.
     pub fn of_table(table: &Table) -> Result<Router, TemplateError> {
         Ok(Router {
+            prefix: table.topics.prefix.clone(),
             template: Template::parse(&table.own.topic)?,
             template_is_default: table.own.topic == Settings::default().main.topic,
             partitioner: table.route.partitioner,
@@ -217,6 +220,7 @@ impl Router {
         let payload = mapping.column(Field::Payload).and_then(|index| relation.columns.get(index));
         let has_usable_topic_column = infers_topic || !mapping.is_by_name(Field::Topic);
         let mut binding = RelationRouting {
+            prefix: self.prefix.clone(),
             connect: None,
             uses_row_topic: has_usable_topic_column && !names_row_topic(&topic, mapping),
             topic,

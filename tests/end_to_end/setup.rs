@@ -12,4 +12,5 @@ mod preconditions;
 mod stored_state;
 mod providers;
 mod remedies;
+mod service;
 mod setup_and_teardown;

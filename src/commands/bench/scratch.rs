@@ -110,7 +110,7 @@ impl ScratchOutbox {
             }
         }
         let settings = self.settings.clone();
-        let topic = self.name().to_owned();
+        let topic = self.settings.topics.prefixed(self.name());
         let deleted =
             tokio::task::spawn_blocking(move || AdminClient::alone(&settings).map(|admin| admin.delete(&topic))).await;
         if let Ok(Ok(Err(error))) = deleted {

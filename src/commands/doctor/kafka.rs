@@ -83,9 +83,9 @@ fn check_cluster(settings: &Settings, used: &UsedTopics) -> ServerCheckResults {
         checks.push(direct_producer(settings));
     }
     if cluster.unreachable.len() < cluster.identity.brokers {
-        let single = replicas::of_outbox(settings, used, &cluster.unreplicated);
+        let single = replicas::of_outbox(settings, used, &used.among(settings, &cluster.unreplicated));
         checks.extend(replicas::checks(settings, &single, |topic| admin.requires_replicas(topic)));
-        checks.extend(topics(settings, &cluster.topics, &used.of_recent_rows, &admin));
+        checks.extend(topics(settings, &used.among(settings, &cluster.topics), &used.of_recent_rows, &admin));
     } else {
         // Each request would time out, and librdkafka would reconnect without a pause until then.
         checks.push(CheckResult::skip("kafka.topics", "no advertised address is reachable"));
@@ -170,11 +170,12 @@ fn topics(
     in_use: &BTreeSet<Arc<str>>,
     brokers: &impl TopicCheckKafkaCalls,
 ) -> Vec<CheckResult> {
-    let mut template = settings.main.topic.as_str();
+    let (configured, of_rows) = (settings.topics.prefixed(&settings.main.topic), settings.topics.prefixed("{topic}"));
+    let mut template = configured.as_str();
     let mut prefix = template.split_once('{').map_or(template, |(before, _)| before);
     if !in_use.is_empty() && !in_use.iter().any(|topic| topic.starts_with(prefix)) {
         // The rows name their topics, so those of the template are somebody else's.
-        (template, prefix) = ("{topic}", "");
+        (template, prefix) = (&of_rows, &settings.topics.prefix);
     }
     let names = TopicPattern { prefix, is_literal: prefix.len() == template.len() };
     let fits = |topic: &&Arc<str>| {

@@ -134,13 +134,15 @@ pub(super) fn topics(samples: &[TableSample]) -> BTreeSet<Arc<str>> {
     samples.iter().flat_map(|sample| &sample.rows).filter_map(|row| Some(row.record()?.topic.clone())).collect()
 }
 
-/// Returns the topics that only rows have named, as far as the relays have noted them.
+/// Returns the topics to which the relays have published, as far as they have noted them.
 pub(super) async fn noted_topics(settings: &Settings) -> BTreeSet<String> {
     let mut topics = BTreeSet::new();
     let Ok((_, session)) = connect::postgres(settings, "walpost doctor").await else { return topics };
     for shard in shards::of(&session, &Outbox::declared(settings)).await.unwrap_or_default() {
-        let noted = notes::read::<Vec<String>>(&session, &shard.postgres.slot, Note::Topics).await;
-        topics.extend(noted.ok().flatten().unwrap_or_default());
+        for note in [Note::Topics, Note::UsedTopics] {
+            let noted = notes::read::<Vec<String>>(&session, &shard.postgres.slot, note).await;
+            topics.extend(noted.ok().flatten().unwrap_or_default());
+        }
     }
     topics
 }

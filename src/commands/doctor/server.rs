@@ -112,24 +112,29 @@ fn slots(input: &ServerInput<'_>) -> CheckResult {
     let used = input.server.slots.len() as i64;
     let limit = input.server.number("max_replication_slots").unwrap_or(0);
     let saw = format!("{used} of {limit} replication slots used");
-    if used < limit || input.server.slots.iter().any(|slot| slot.name == input.slot) {
+    if used < limit {
         return CheckResult::ok(name, saw);
     }
     let holders: Vec<String> = (input.server.slots.iter())
         .map(|slot| format!("{}{}", slot.name, if slot.active { "" } else { " (inactive)" }))
         .collect();
-    let idle: Vec<&str> =
-        input.server.slots.iter().filter(|slot| !slot.active).map(|slot| slot.name.as_str()).collect();
+    let idle = input.server.slots.iter().filter(|slot| !slot.active && slot.name != input.slot);
+    let idle: Vec<&str> = idle.map(|slot| slot.name.as_str()).collect();
     let drop = match idle.is_empty() {
         true => String::new(),
         false => format!("drop a slot that is no longer needed ({}), or ", drops(&idle)),
     };
-    CheckResult::fail(
-        name,
-        format!("{saw}: {}", holders.join(", ")),
-        "no slot is available for walpost",
-        format!("{drop}raise max_replication_slots and restart the server"),
-    )
+    let saw = format!("{saw}: {}", holders.join(", "));
+    let remedy = format!("{drop}raise max_replication_slots and restart the server");
+    if input.server.slots.iter().any(|slot| slot.name == input.slot) {
+        return CheckResult::warn(
+            name,
+            saw,
+            "no slot is free for another service, a standby or `walpost tail`",
+            remedy,
+        );
+    }
+    CheckResult::fail(name, saw, "no slot is available for walpost", remedy)
 }
 
 fn senders(input: &ServerInput<'_>) -> CheckResult {
@@ -430,6 +435,7 @@ mod tests {
         });
         case("server.wal_level", Warn, "logical", |s| set(s, "wal_level", "logical", None, true));
         case("server.slots", Fail, "idle (inactive)", |s| s.slots.push(slot("idle", false, 0)));
+        case("server.slots", Warn, "(inactive) raise max_rep", |s| s.slots.push(slot("walpost", false, 0)));
         case("server.senders", Fail, "max_wal_senders", |s| s.senders_used = 2);
         case("server.senders", Warn, "at least 2", |s| set(s, "max_wal_senders", "1", None, false));
         case("server.encoding", Warn, "UTF8", |s| s.encoding = "SQL_ASCII".into());

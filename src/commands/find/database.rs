@@ -82,7 +82,7 @@ pub(super) async fn read(
         id_is_message_id: false,
     };
     if selection.in_table.is_none() {
-        found.templates.extend(outbox.list.entries().iter().map(|entry| entry.settings.topic.clone()));
+        found.templates.extend(outbox.list.entries().iter().map(|entry| outbox.topics.prefixed(&entry.settings.topic)));
         found.templates.extend(outbox.messages.prefix.as_ref().map(|_| "{topic}".to_owned()));
     }
     let tables = selection.tables(outbox, outbox.existing_tables())?;

@@ -119,7 +119,9 @@ impl Search<'_> {
         let mut topics = BTreeMap::from_iter(of_rows.chain(constant).chain(noted).map(|topic| (topic, TopicUse::Own)));
         for topic in self.kafka.topics.keys().filter(|topic| !topic.starts_with("__")) {
             let is_matching = patterns.iter().any(|it| it.is_match(topic));
-            if is_matching || templates.contains("{topic}") {
+            let may_be_named_by_a_row =
+                templates.contains("{topic}") && topic.starts_with(&self.settings.topics.prefix);
+            if is_matching || may_be_named_by_a_row {
                 let otherwise = if is_matching { TopicUse::Matching } else { TopicUse::Unlikely };
                 topics.entry(topic).or_insert(if relay.topics.contains(topic) { TopicUse::Own } else { otherwise });
             }

@@ -3,6 +3,19 @@
 use super::{Kind, Setting};
 use crate::config::values;
 
+pub(super) const PREFIX: Setting = Setting::new(
+    "topics.prefix",
+    Kind::Text(|c, text| {
+        values::topic_prefix(text)?;
+        text.clone_into(&mut c.topics.prefix);
+        Ok(text.to_owned())
+    }),
+    "The text that walpost puts before the name of every topic, whether the name comes from route.topic, from the \
+     row or from dead_letter.topic. Include the separator, as in `orders.`",
+)
+.unset("topics have no prefix", "\"orders.\"")
+.empty("topics have no prefix");
+
 pub(super) const CREATE: Setting = Setting::new(
     "topics.create",
     Kind::Joined(|c, text| {

@@ -111,7 +111,8 @@ impl OtherOutboxes {
             };
             let has_same_cluster = kafka_cluster.is_some() && kafka_cluster == other.kafka_cluster_id.as_deref();
             let changes = self.outbox.changes_since(&other.settings.clone().unwrap_or_default());
-            let has_same_topics = !changes.iter().any(|change| change.key.ends_with(".topic"));
+            let has_same_topics =
+                !changes.iter().any(|change| change.key.ends_with(".topic") || change.key == "topics.prefix");
             if has_same_cluster && has_same_topics && has_same_filter(client, table, other).await? {
                 return Ok(Some(renamed(&self.outbox.postgres.slot, &other.name, &table.facts.sql())));
             }

@@ -93,7 +93,7 @@ async fn surviving_ids(client: &Client, outbox: &Outbox, fork: Lsn) -> Result<Ha
 pub(super) fn configured_topics(outbox: &Outbox) -> Vec<Regex> {
     let dead_letters = (outbox.on_poison == OnPoison::DeadLetter).then_some(&outbox.dead_letter.topic);
     let templates = outbox.list.entries().iter().map(|entry| &entry.settings.topic);
-    templates.chain(dead_letters).filter_map(|it| pattern(it)).collect()
+    templates.chain(dead_letters).filter_map(|it| pattern(&outbox.topics.prefixed(it))).collect()
 }
 
 async fn has_topic_column(client: &Client, table: &Table) -> Option<bool> {

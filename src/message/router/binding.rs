@@ -16,6 +16,8 @@ use crate::pgoutput::Row;
 /// The routing settings, resolved against the columns of one relation.
 #[derive(Debug)]
 pub(super) struct RelationRouting {
+    /// The text that precedes both the template and a row's own topic.
+    pub(super) prefix: String,
     pub(super) topic: Vec<ResolvedTemplatePart>,
     /// Whether a row's own topic overrides the template. It does not if the template contains it, or if it is only
     /// guessed from a JSON field's name.
@@ -64,10 +66,11 @@ pub(super) fn topic_name(
     message: &OutboxMessage,
     row: &Row,
 ) -> Result<Arc<str>, PoisonError> {
-    let name: &[u8] = match &message.topic {
-        Some(topic) if binding.uses_row_topic => topic,
+    scratch.clear();
+    scratch.extend_from_slice(binding.prefix.as_bytes());
+    match &message.topic {
+        Some(topic) if binding.uses_row_topic => scratch.extend_from_slice(topic),
         _ => {
-            scratch.clear();
             for source in &binding.topic {
                 match source {
                     ResolvedTemplatePart::Literal(text) => scratch.extend_from_slice(text.as_bytes()),
@@ -90,9 +93,9 @@ pub(super) fn topic_name(
                     ResolvedTemplatePart::Absent(field) => return Err(absent_topic_part(template, field)),
                 }
             }
-            scratch
         }
-    };
+    }
+    let name: &[u8] = scratch;
     // A known name was validated when it first occurred.
     let text = std::str::from_utf8(name).ok();
     if let Some(known) = text.and_then(|text| topics.known(text)) {

@@ -56,14 +56,15 @@ impl Router {
     }
 
     /// Returns templates for all topics that the table's rows can have. `{}` stands for any text, and `{topic}` for a
-    /// row's own topic.
+    /// row's own topic, including its prefix.
     pub fn topic_templates(&mut self, relation: &Relation, mapping: &Mapping) -> Vec<String> {
         let binding = self.bind(relation, mapping).ok().and_then(|()| self.of(relation).bindings.get(&relation.oid));
         let Some(binding) = binding else { return Vec::new() };
         let parts =
             binding.topic.iter().map(|part| if let ResolvedTemplatePart::Literal(text) = part { text } else { "{}" });
         let own = mapping.found(Field::Topic).filter(|_| binding.uses_row_topic).map(|_| "{topic}".to_owned());
-        own.into_iter().chain([parts.collect()]).collect()
+        let template = [&*binding.prefix].into_iter().chain(parts).collect();
+        own.into_iter().chain([template]).collect()
     }
 
     /// Returns whether a row's own topic overrides a template that the user has set.
@@ -79,7 +80,7 @@ impl Router {
         let binding = self.of(relation).bindings.get(&relation.oid)?;
         let has_row_topic = binding.uses_row_topic && mapping.found(Field::Topic).is_some();
         match &binding.topic[..] {
-            [ResolvedTemplatePart::Literal(topic)] if !has_row_topic => Some(topic.clone()),
+            [ResolvedTemplatePart::Literal(topic)] if !has_row_topic => Some(format!("{}{topic}", binding.prefix)),
             _ => None,
         }
     }
@@ -93,10 +94,14 @@ fn topic_sql(binding: &RelationRouting, mapping: &Mapping) -> Option<String> {
         ResolvedTemplatePart::Absent(_) => Some("NULL::text".to_owned()),
     });
     let template = parts.collect::<Option<Vec<String>>>()?.join(" || ");
-    match mapping.found(Field::Topic).filter(|_| binding.uses_row_topic) {
-        Some(topic) => Some(format!("coalesce(nullif({}, ''), {template})", text_sql(topic)?)),
-        None => Some(template),
+    let name = match mapping.found(Field::Topic).filter(|_| binding.uses_row_topic) {
+        Some(topic) => format!("coalesce(nullif({}, ''), {template})", text_sql(topic)?),
+        None => template,
+    };
+    if binding.prefix.is_empty() {
+        return Some(name);
     }
+    Some(format!("{}::text || {name}", quote_literal(&binding.prefix)))
 }
 
 fn text_sql(reader: &FieldReader) -> Option<String> {

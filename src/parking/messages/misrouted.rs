@@ -85,7 +85,7 @@ impl ParkedStore {
             for message in batch {
                 let key = message.key.as_deref();
                 let topic = match message.source() {
-                    _ if message.is_dead_letter => Some(outbox.dead_letter.topic.clone()),
+                    _ if message.is_dead_letter => Some(outbox.dead_letter_topic()),
                     Some(source) => {
                         (source.row(message.value.as_deref())).and_then(&mut topic_of).map(|topic| topic.to_string())
                     }

@@ -17,6 +17,6 @@ pub(crate) fn of(settings: &Settings, mut record: Record, reason: &str, sentence
     ]);
     // The row's own timestamp may be the reason for the refusal.
     record.timestamp = None;
-    record.topic = settings.dead_letter.topic.as_str().into();
+    record.topic = settings.dead_letter_topic().into();
     record
 }

@@ -135,7 +135,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
                     self.stop_full(&description);
                 }
             }
-            OnPoison::DeadLetter if *record.topic != *self.outbox.dead_letter.topic => {
+            OnPoison::DeadLetter if *record.topic != *self.outbox.dead_letter_topic() => {
                 tracing::error!(
                     reason,
                     "sent a message that Kafka refuses to the dead-letter topic: {description}: {cause}"

@@ -81,7 +81,7 @@ pub(crate) fn of_topics(
 /// Checks the case that no topic matches, which also happens if the principal may not see the topics. `sample` is the
 /// access to a topic that does not exist.
 pub(crate) fn of_none(settings: &Settings, names: &TopicPattern<'_>, sample: TopicAccess) -> Option<CheckResult> {
-    let template = &settings.main.topic;
+    let template = settings.topics.prefixed(&settings.main.topic);
     (sample == TopicAccess::Hidden && !names.prefix.is_empty()).then(|| {
         CheckResult::fail(
             if names.is_literal { "kafka.topic" } else { "kafka.topics" },

@@ -16,17 +16,36 @@ const WHY: &str = "the failure of one disk would lose acknowledged records, so w
 /// The topics that are known to receive records.
 pub(crate) struct UsedTopics {
     pub of_recent_rows: BTreeSet<Arc<str>>,
-    /// The topics outside the templates to which a relay has published. Their rows may have been deleted.
+    /// The topics to which a relay has published. Their rows may have been deleted.
     pub noted: BTreeSet<String>,
+}
+
+impl UsedTopics {
+    fn contains(&self, topic: &str) -> bool {
+        self.of_recent_rows.contains(topic) || self.noted.contains(topic)
+    }
+
+    /// Returns the `topics` without those that belong to other services. These are the topics outside `topics.prefix`.
+    /// Without a prefix, all services share the default template, so only its use makes such a topic this outbox's own.
+    pub(super) fn among(&self, settings: &Settings, topics: &[Arc<str>]) -> Vec<Arc<str>> {
+        let prefix = &settings.topics.prefix;
+        let default_template = Settings::default().main.topic;
+        // Before the first row, any topic of the template may have been created for this outbox.
+        let knows_topics = !self.of_recent_rows.is_empty() || !self.noted.is_empty();
+        let is_shared = prefix.is_empty() && settings.main.topic == default_template && knows_topics;
+        let is_of_a_neighbor = |topic: &str| is_shared && fits(&default_template, topic) && !self.contains(topic);
+        topics.iter().filter(|topic| topic.starts_with(prefix) && !is_of_a_neighbor(topic)).cloned().collect()
+    }
 }
 
 /// Returns those of the `topics` to which the outbox may publish.
 pub(super) fn of_outbox(settings: &Settings, used: &UsedTopics, topics: &[Arc<str>]) -> Vec<Arc<str>> {
-    let templates = Vec::from_iter([&settings.main].into_iter().chain(settings.sections.iter()).map(|it| &*it.topic));
+    let tables = [&settings.main].into_iter().chain(settings.sections.iter());
+    let templates = Vec::from_iter(tables.map(|table| settings.topics.prefixed(&table.topic)));
     let is_ours = |topic: &&Arc<str>| {
-        let is_used = used.of_recent_rows.contains(*topic) || used.noted.contains(&***topic);
-        let takes_dead_letters = settings.on_poison == OnPoison::DeadLetter && ***topic == *settings.dead_letter.topic;
-        is_used || takes_dead_letters || templates.iter().any(|template| fits(template, topic))
+        let takes_dead_letters =
+            settings.on_poison == OnPoison::DeadLetter && ***topic == *settings.dead_letter_topic();
+        used.contains(topic) || takes_dead_letters || templates.iter().any(|template| fits(template, topic))
     };
     topics.iter().filter(is_ours).cloned().collect()
 }
@@ -58,7 +77,7 @@ pub(super) fn checks(
             ),
         ));
     }
-    let prefix = settings.main.topic.split('{').next().unwrap_or_default();
+    let prefix = settings.topics.prefixed(settings.main.topic.split('{').next().unwrap_or_default());
     let creates_single = matches!(settings.topics.create, TopicsCreate::Create { replication: 1, .. });
     if creates_single && requires_replicas(&format!("{prefix}{SAMPLE}")) {
         checks.push(CheckResult::fail(

@@ -79,6 +79,9 @@ impl RetryRecords<'_> {
         let Some(topic) = parked.topic else {
             return Err(PoisonError::new(PoisonReason::BadTopic, "the parked message names no topic"));
         };
+        // A copy of a database also has the messages that the original's relay parked for its own topics.
+        let topics = &self.outbox.topics;
+        let topic = if topic.starts_with(&topics.prefix) { topic } else { topics.prefixed(&topic) };
         let details = parked.row.as_ref().and_then(ParkedRow::details);
         let by_key = || self.router.partition_hash(parked.key.as_ref(), parked.message_id.as_bytes());
         let partition_hash = details.and_then(|details| details.partition_hash).unwrap_or_else(by_key);
