@@ -180,6 +180,7 @@ simulation: ## a million seeds of the simulation; takes a long time (seeds=N)
 
 examples: ## every example, including those that take minutes to build, and the framework guides
 	@scripts/deps examples
+	@scripts/deps rails
 	WALPOST_TEST_EXAMPLES=python,node,go,java,spring,laravel,rust \
 	  $(cargo_test) --test end_to_end -- --nocapture --include-ignored --test-threads=1 examples:: guides::
 

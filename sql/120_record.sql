@@ -36,7 +36,7 @@ BEGIN
             ERRCODE = 'no_active_sql_transaction',
             MESSAGE = 'the message has no accompanying change: this transaction has written nothing before it',
             HINT = 'Call walpost.record() after the change that it reports, in the same transaction: '
-                   'BEGIN, the change, walpost.record(), COMMIT. Is auto-commit on?';
+                   'BEGIN, the change, walpost.record(), COMMIT. Is auto-commit on, or has an ORM not flushed?';
     END IF;
     headers := COALESCE(headers, '{}');
     IF pg_catalog.jsonb_typeof(headers) OPERATOR(pg_catalog.<>) 'object' THEN

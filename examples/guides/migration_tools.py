@@ -15,6 +15,7 @@ INSERT = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type,
 DRIZZLE_SCHEMA = """import { integer, pgTable } from "drizzle-orm/pg-core";
 export const orders = pgTable("orders", { id: integer().primaryKey() });
 """
+RAILS_EVENT = 'OutboxMessage.create!(aggregate_type: "order", aggregate_id: 1, event_type: "Placed", payload: {id: 1})'
 TYPEORM_SOURCE = """const { DataSource } = require("typeorm");
 const entities = Object.values(require("./entities"));
 const url = process.env.APP_URL ?? process.env.OWNER_URL;
@@ -32,24 +33,12 @@ require("./data-source").initialize().then(async (source) => {
 
 def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
     """The application writes one event before the relay's first start, and one after it."""
-    owner, app, relay = (f"{reader.name}_{role}" for role in ["owner", "app", "relay"])
-    psql(reader.server, f"CREATE ROLE {owner} LOGIN; CREATE ROLE {app} LOGIN; CREATE ROLE {relay} LOGIN REPLICATION")
-    reader.cleanup.callback(psql, reader.server, f"DROP ROLE {owner}, {app}, {relay}")
-    printing = PRINT_MIGRATION.text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
+    _, app, _ = create_roles(reader)
     project, written = reader.directory, []
     for kind, option in [("plain", ""), ("ring", "--partition-by ring"), ("scheduled", "--install scheduled")]:
         reader.directory = project / kind
         reader.directory.mkdir()
-        database = reader.create_database()
-        psql(database, f"ALTER DATABASE {urlsplit(database).path[1:]} OWNER TO {owner}")
-        reader.environment |= {
-            "OWNER_URL": as_role(database, owner),
-            "WALPOST_DATABASE_URL": as_role(database, relay),
-            "WALPOST_BROKERS": reader.brokers,
-            "WALPOST_SLOT": f"{reader.name}_{kind}",
-            "WALPOST_PRUNE_OLDER_THAN": "7d",
-        }
-        shell(reader, printing.replace("--partition-by ring", option))
+        database = print_migration(reader, kind, option)
         migrate(reader)
         for _ in range(2):
             psql(as_role(database, app), INSERT)
@@ -59,6 +48,30 @@ def go_to_production(reader: Reader, migrate: Callable[[Reader], None]) -> None:
         written += psql(database, "SELECT message_id FROM outbox_messages ORDER BY id").split()
     for message_id, record in zip(written, reader.records().splitlines(), strict=True):
         expect(message_id, record)
+
+
+def create_roles(reader: Reader) -> tuple[str, str, str]:
+    owner, app, relay = (f"{reader.name}_{role}" for role in ["owner", "app", "relay"])
+    psql(reader.server, f"CREATE ROLE {owner} LOGIN; CREATE ROLE {app} LOGIN; CREATE ROLE {relay} LOGIN REPLICATION")
+    reader.cleanup.callback(psql, reader.server, f"DROP ROLE {owner}, {app}, {relay}")
+    return owner, app, relay
+
+
+def print_migration(reader: Reader, kind: str, option: str) -> str:
+    """Writes walpost.sql as the production page does, but with another option for the ring. Returns the new database."""
+    owner, app, relay = (f"{reader.name}_{role}" for role in ["owner", "app", "relay"])
+    database = reader.create_database()
+    psql(database, f"ALTER DATABASE {urlsplit(database).path[1:]} OWNER TO {owner}")
+    reader.environment |= {
+        "OWNER_URL": as_role(database, owner),
+        "WALPOST_DATABASE_URL": as_role(database, relay),
+        "WALPOST_BROKERS": reader.brokers,
+        "WALPOST_SLOT": f"{reader.name}_{kind}",
+        "WALPOST_PRUNE_OLDER_THAN": "7d",
+    }
+    printing = PRINT_MIGRATION.text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
+    shell(reader, printing.replace("--partition-by ring", option))
+    return database
 
 
 def with_alembic(reader: Reader) -> None:
@@ -93,6 +106,21 @@ def with_flyway(reader: Reader) -> None:
     reader.environment["FLYWAY_USER"] = str(url.username)
     reader.environment.setdefault("MAVEN_OPTS", "-XX:TieredStopAtLevel=1")
     expect("Successfully applied 1 migration", reader.follow(PAGE["Flyway"]))
+
+
+def with_rails(reader: Reader) -> None:
+    shutil.copytree(HERE / "rails", reader.directory, dirs_exist_ok=True)
+    owner = reader.environment["OWNER_URL"]
+    reader.environment["DATABASE_URL"] = owner
+    reader.follow(PAGE["Rails"])
+    app = as_role(owner, f"{reader.name}_app")
+    reader.follow([Block("sh", f"DATABASE_URL={app} rails runner '{RAILS_EVENT}'\n")], is_localized=True)
+    # Rails builds the databases for development and tests from its dump of the schema.
+    rebuilt = reader.create_database()
+    variables = f"DATABASE_URL={rebuilt} WALPOST_DATABASE_URL={rebuilt} WALPOST_SLOT=${{WALPOST_SLOT}}_rebuilt"
+    commands = f"rails db:schema:load\nrails runner '{RAILS_EVENT}'\nwalpost run --dev --until-caught-up --to-stdout"
+    output = reader.follow([Block("sh", f"(unset WALPOST_BROKERS; export {variables}\n{commands})\n")], is_localized=True)
+    expect(psql(rebuilt, "SELECT message_id FROM outbox_messages"), output)
 
 
 def with_typeorm(reader: Reader) -> None:

@@ -42,6 +42,7 @@ const KNOWN: &[&str] = &[
     "pip",
     "psql",
     "python3",
+    "rails",
     "rm",
     "rustup",
     "source",

@@ -37,6 +37,19 @@ fn the_django_guide_works_as_written() {
 }
 
 #[test]
+#[ignore = "builds a Spring application; run with `make examples`"]
+fn the_spring_guide_keeps_the_order_and_loses_no_event() {
+    follow(&["spring_boot"]);
+}
+
+#[test]
+#[ignore = "needs Rails; run with `make examples`"]
+fn rails_creates_the_outbox_and_rebuilds_it_from_its_dump() {
+    // Rails runs the system's pg_dump, which refuses a newer server.
+    follow_on(14, &["rails"]);
+}
+
+#[test]
 #[ignore = "installs Alembic, Drizzle, Flyway and TypeORM; run with `make examples`"]
 fn the_migration_tools_create_the_outbox_and_keep_it() {
     follow(&["alembic", "drizzle", "flyway", "typeorm"]);
@@ -61,7 +74,11 @@ fn the_clients_of_a_schema_registry_decode_each_documented_format() {
 }
 
 fn follow(scenarios: &[&str]) {
-    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
+    follow_on(MAJOR, scenarios);
+}
+
+fn follow_on(major: u32, scenarios: &[&str]) {
+    let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(major));
     let binary = binary();
     let topic = format!("shop{}.order", unique());
     kafka.create_topic(&topic, 6, &[]);
