@@ -16,11 +16,11 @@ type Render = fn(&Results) -> Option<String>;
 /// The page, the name of the block in that page, and the function that renders the block.
 pub const BLOCKS: [(&str, &str, Render); 8] = [
     ("docs/performance.md", "business", business),
-    ("docs/performance.md", "latency", latency),
+    (RESULTS_PAGE, "latency", latency),
     ("docs/performance.md", "volume", volume),
     ("docs/performance.md", "backlog", backlog),
     ("docs/performance.md", "application", application),
-    ("docs/performance.md", "transaction", transaction),
+    (RESULTS_PAGE, "transaction", transaction),
     (RESULTS_PAGE, "cost", cost),
     (RESULTS_PAGE, "link", link),
 ];
