@@ -4,6 +4,10 @@ SELECT slot_name FROM walpost.checkpoint c
 WHERE (kafka_cluster_id IS NOT NULL OR pending_lsn IS NOT NULL OR state = 'streaming')
   AND notes ->> 'development' IS DISTINCT FROM 'true'
 
+-- name: is_emptied
+-- Every setup writes this row, and walpost never deletes it.
+SELECT NOT EXISTS (SELECT FROM walpost.schema_version)
+
 -- name: delete_parked
 -- $1 slot.
 DELETE FROM walpost.parked_messages WHERE slot_name = $1::text

@@ -188,7 +188,12 @@ impl SetupArgs {
     fn plan_wanted(table: &Table, mut wanted: DesiredState<'_>, present: &CurrentState<'_>) -> Fallible<SetupPlan> {
         let new_table = wanted.create_table.map(setup_plan::preset_table);
         let facts = present.table.or(new_table.as_ref());
-        wanted.columns = facts.map(|facts| columns::mapped_columns(table, facts)).transpose()?;
+        let mut mapped = table.clone();
+        if present.table.is_none() {
+            // The converters depend on the types of the columns, which are known only when the table exists.
+            mapped.own.connect = crate::config::ConnectFormat::default();
+        }
+        wanted.columns = facts.map(|facts| columns::mapped_columns(&mapped, facts)).transpose()?;
         wanted.key = facts.map(|facts| columns::key_columns(table, facts)).unwrap_or_default();
         let Some(facts) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
         let mapping = columns::mapping(table, facts)?;

@@ -21,6 +21,11 @@ pub(crate) async fn ordinary_slot(client: &Client) -> Result<Option<String>, Que
     }
 }
 
+/// Returns whether the tables of the schema `walpost` have been emptied.
+pub(crate) async fn is_emptied(client: &Client) -> Result<bool, QueryError> {
+    query::read(client, "walpost.schema_version").one(statement!(development, is_emptied), &[]).await
+}
+
 /// Deletes everything that is stored for an outbox, including its parked messages.
 pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
     receipts::forget(client, slot, false).await?;

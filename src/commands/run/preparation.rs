@@ -253,6 +253,11 @@ impl Preparation {
         }
         database.infer_checkpoint(session, outbox, true).await?;
         let verdict = database.verdict(outbox, kafka_cluster);
+        // A test cleaner has emptied walpost's tables. The slot still sends every row, so none is read from the table.
+        let lacks_only_checkpoint = matches!(verdict, ResumeVerdict::FirstUse { .. }) && database.schema.is_set_up();
+        if lacks_only_checkpoint && development::is_emptied(session).await? {
+            return create_schema(session, outbox, &database).await;
+        }
         let continues = match verdict {
             ResumeVerdict::Resume { .. } | ResumeVerdict::NewEpoch { .. } => true,
             // The first rows were interrupted.

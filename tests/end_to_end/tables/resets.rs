@@ -190,3 +190,44 @@ fn a_waiting_relay_asks_if_an_older_table_takes_the_name() {
     outbox.add("new");
     outbox.wait_published("new");
 }
+
+#[test]
+fn a_test_cleaner_that_empties_every_table_causes_no_duplicates() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, TABLE);
+    let relay = outbox.walpost("run --dev").spawn();
+    relay.wait_streaming();
+    let has_checkpoint = "select exists (select from walpost.checkpoint where state = 'streaming')";
+    let clean = "select 'truncate outbox_messages, ' || string_agg('walpost.' || tablename, ', ') || ' restart identity cascade'
+                 from pg_tables where schemaname = 'walpost'";
+    outbox.add("1");
+    outbox.wait_published("1");
+    outbox.sql.execute(&outbox.sql.value(clean));
+    outbox.add("2");
+    wait_for(seconds(40), "a new checkpoint", || outbox.sql.is_true(has_checkpoint));
+    outbox.add("3");
+    outbox.wait_published("1 2 3");
+    relay.stop();
+
+    outbox.sql.execute(&outbox.sql.value(clean));
+    outbox.add("4");
+    outbox.run("run --dev --until-caught-up");
+    outbox.run("run --dev --until-caught-up");
+    assert_eq!(outbox.published(), "1 2 3 4");
+}
+
+#[test]
+fn setup_creates_the_table_for_settings_with_converters() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, "");
+    outbox.set("CONNECT_KEY", "json").set("CONNECT_VALUE", "json");
+    for print in ["--print", "--print --without-slot"] {
+        assert!(outbox.run(&format!("setup --create-table {print}")).stdout.contains("CREATE TABLE"));
+    }
+    outbox.run("setup --create-table");
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('a', 'k', 'E', '1')",
+    );
+    outbox.catch_up();
+    assert_eq!(outbox.records()[0].key.as_deref(), Some(b"\"k\"".as_slice()));
+}
