@@ -171,6 +171,9 @@ impl PruneArgs {
             return Ok(writeln!(console, "{:#}", json!({ "table": table_name, "deleted": deleted, "kept": kept }))?);
         }
         writeln!(console, "{} of {table_name} deleted", counted(deleted, "row"))?;
+        if names_rows(criteria) && self.selection.older_than.is_none() && criteria.until.is_none() {
+            writeln!(console, "prune.older_than keeps the rows of the last {age}; --older-than 0s deletes them too")?;
+        }
         if let left @ 1.. = kept.with_evidence {
             writeln!(console, "{left} more were locked or have just become due, and are left for the next run")?;
         }

@@ -132,3 +132,18 @@ fn all_tables_are_processed_even_if_one_of_them_fails() {
     outbox.set("PRUNE_OLDER_THAN", "1d").refuses("prune --yes", 78);
     assert_eq!(outbox.sql.number("select count(*) from billing"), 0);
 }
+
+#[test]
+fn pruning_a_key_names_the_age_that_applies() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.set("PRUNE_OLDER_THAN", "90d").run("setup");
+    let _relay = outbox.walpost("run").spawn();
+    outbox.add("a");
+    outbox.wait_published("a");
+    outbox.wait_horizon();
+    let said = outbox.run("prune --key k --yes").stdout;
+    assert!(said.contains("0 rows of") && said.contains("the last 90 d 0 h; --older-than 0s"), "{said}");
+    outbox.run("prune --key k --yes --older-than 0s");
+    assert_eq!(outbox.in_table("true"), "");
+}
