@@ -166,10 +166,10 @@ impl DoctorReport {
         serde_json::json!({ "ok": !self.failed(), "checks": self.checks })
     }
 
-    /// Puts failures and the verdict last, so that they stay on the screen.
+    /// Puts failures before warnings, and the verdict last.
     fn sorted(&self) -> DoctorReport {
         let mut sorted = self.clone();
-        let order = [CheckSeverity::Ok, CheckSeverity::Skip, CheckSeverity::Warn, CheckSeverity::Fail];
+        let order = [CheckSeverity::Ok, CheckSeverity::Skip, CheckSeverity::Fail, CheckSeverity::Warn];
         sorted.checks.sort_by_key(|check| {
             (check.name == switch::NAME, order.iter().position(|outcome| *outcome == check.outcome))
         });
@@ -217,6 +217,12 @@ impl DoctorReport {
         let [ok, skip] = [CheckSeverity::Ok, CheckSeverity::Skip].map(|outcome| self.count(outcome));
         let listed = |outcome| shown.groups().iter().filter(|group| group[0].outcome == outcome).count();
         let [warn, fail] = [CheckSeverity::Warn, CheckSeverity::Fail].map(listed);
+        // The warnings may have pushed the failures off the screen.
+        if warn > 0 && fail > 0 {
+            let failed = shown.checks.iter().filter(|check| check.outcome == CheckSeverity::Fail);
+            let names = distinct_lines(failed.map(|check| check.name)).replace('\n', ", ");
+            writeln!(out, "Begin with the failures above: {names}")?;
+        }
         writeln!(out, "{ok} ok, {}, {fail} failed, {skip} skipped", counted(warn as u64, "warning"))
     }
 
@@ -334,7 +340,7 @@ warn  server.wal_cap  no bound
     }
 
     #[test]
-    fn a_problem_of_several_topics_is_printed_once_and_failures_come_last() {
+    fn a_problem_of_several_topics_is_printed_once_and_failures_precede_warnings() {
         let replicas = |topic| CheckResult::warn("topic", topic, "a disk may fail", "add replicas");
         let checks = vec![
             CheckResult::fail("slot", "lost", "", ""),
@@ -346,11 +352,12 @@ warn  server.wal_cap  no bound
         DoctorReport { checks }.text(&mut out).unwrap();
         let expected = "\
 ok    table  found
+fail  slot   lost
 warn  topic  a
              b
              why: a disk may fail
              do: add replicas
-fail  slot   lost
+Begin with the failures above: slot
 1 ok, 1 warning, 1 failed, 0 skipped
 ";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
@@ -368,18 +375,19 @@ fail  slot   lost
         let mut out = Vec::new();
         report.problems(30, &mut out).unwrap();
         let expected = "\
-warn  server.wal_cap
-      no bound
-      why: the disk may fill
-      do: ALTER SYSTEM
-          SET x
-
 fail  slot
       the slot is lost for
       good
       do: now run
           `walpost recover --yes`
 
+warn  server.wal_cap
+      no bound
+      why: the disk may fill
+      do: ALTER SYSTEM
+          SET x
+
+Begin with the failures above: slot
 1 ok, 1 warning, 1 failed, 1 skipped
 ";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
