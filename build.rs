@@ -8,7 +8,17 @@ use std::process::Command;
 use std::{env, fs, io};
 
 /// Everything that is compiled into the binary.
-const SOURCES: [&str; 6] = ["Cargo.toml", "Cargo.lock", "build.rs", "src", "sql", "docs/alerts.md"];
+const SOURCES: [&str; 9] = [
+    "Cargo.toml",
+    "Cargo.lock",
+    "build.rs",
+    "src",
+    "sql",
+    "docs/alerts.md",
+    "docs/parked.md",
+    "docs/recovery.md",
+    "docs/slow-relay.md",
+];
 
 const ABBREVIATED_LENGTH: usize = 12;
 

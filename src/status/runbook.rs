@@ -1,5 +1,5 @@
-//! `docs/alerts.md` as the page at `/runbook`, to which alerts and the status page link. A link to another page of the
-//! manual is shown as that page's file name.
+//! `docs/alerts.md` as the page at `/runbook`, to which alerts and the status page link. Its reader may not have the
+//! manual, so the pages that an incident needs follow it. A link to any other page is shown as that page's name.
 
 use std::sync::LazyLock;
 
@@ -7,29 +7,52 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 use super::page::STYLE;
 
+/// The file name and the text of each page, beginning with the runbook.
+const PAGES: [(&str, &str); 4] = [
+    ("alerts.md", include_str!("../../docs/alerts.md")),
+    ("parked.md", include_str!("../../docs/parked.md")),
+    ("recovery.md", include_str!("../../docs/recovery.md")),
+    ("slow-relay.md", include_str!("../../docs/slow-relay.md")),
+];
+
 pub(super) static PAGE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" \
          content=\"width=device-width, initial-scale=1\">\n<title>Runbook · walpost</title>\n<link rel=\"icon\" \
          href=\"data:,\">\n<style>{STYLE}</style>\n</head>\n<body class=\"runbook\">\n{}</body>\n</html>\n",
-        html(include_str!("../../docs/alerts.md"))
+        PAGES.map(|(file, markdown)| html(file, markdown)).concat()
     )
 });
 
-fn html(markdown: &str) -> String {
-    let mut events = Vec::new();
+/// Returns the id of a heading of a page, or of the page itself if `anchor` is empty.
+fn id(file: &str, anchor: &str) -> String {
+    let is_in_runbook = file == PAGES[0].0 && !anchor.is_empty();
+    if is_in_runbook { anchor.to_owned() } else { format!("{file}/{anchor}") }
+}
+
+fn html(file: &str, markdown: &str) -> String {
+    let mut events = vec![Event::Html(format!("<div id=\"{}\"></div>\n", id(file, "")).into())];
     let mut other_page = None;
     for (event, range) in Parser::new_ext(markdown, Options::ENABLE_TABLES).into_offset_iter() {
         match event {
             Event::Start(Tag::Heading { level, classes, attrs, .. }) => {
-                let id = Some(anchor(markdown[range].trim_start_matches('#').trim()).into());
+                let id = Some(id(file, &anchor(markdown[range].trim_start_matches('#').trim())).into());
                 events.push(Event::Start(Tag::Heading { level, id, classes, attrs }));
             }
-            Event::Start(Tag::Link { dest_url, .. }) if !dest_url.starts_with('#') => other_page = Some(dest_url),
+            Event::Start(Tag::Link { link_type, dest_url, title, id: reference }) => {
+                let (page, place) = dest_url.split_once('#').unwrap_or((&dest_url, ""));
+                let page = if page.is_empty() { file } else { page };
+                if PAGES.iter().any(|(served, _)| *served == page) {
+                    let dest_url = format!("#{}", id(page, place)).into();
+                    events.push(Event::Start(Tag::Link { link_type, dest_url, title, id: reference }));
+                } else {
+                    other_page = Some(page.to_owned());
+                }
+            }
             Event::End(TagEnd::Link) => match other_page.take() {
                 Some(page) => {
-                    let name = Event::Code(format!("docs/{page}").into());
-                    events.extend([Event::Text(" (".into()), name, Event::Text(")".into())]);
+                    let name = Event::Code(page.into());
+                    events.extend([Event::Text(" (in the manual, ".into()), name, Event::Text(")".into())]);
                 }
                 None => events.push(event),
             },
@@ -66,12 +89,12 @@ mod tests {
 
     #[test]
     fn markdown_becomes_escaped_html() {
-        let markdown =
-            "## A `b`\n\n**Now:** see [x](#a-b)\nand [y](z.md).\n```sh\n# a < b\n```\n| c |\n| --- |\n| d |\n";
-        let expected = "<h2 id=\"a-b\">A <code>b</code></h2>\n\
-                        <p><strong>Now:</strong> see <a href=\"#a-b\">x</a>\nand y (<code>docs/z.md</code>).</p>\n\
+        let markdown = "## A `b`\n\n**Now:** see [x](#a-b)\nand [y](z.md), or [z](parked.md#c).\n```sh\n# a < b\n```\n| c |\n| --- |\n| d |\n";
+        let expected = "<div id=\"alerts.md/\"></div>\n<h2 id=\"a-b\">A <code>b</code></h2>\n\
+                        <p><strong>Now:</strong> see <a href=\"#a-b\">x</a>\nand y (in the manual, \
+                        <code>z.md</code>), or <a href=\"#parked.md/c\">z</a>.</p>\n\
                         <pre><code class=\"language-sh\"># a &lt; b\n</code></pre>\n\
                         <table><thead><tr><th>c</th></tr></thead><tbody>\n<tr><td>d</td></tr>\n</tbody></table>\n";
-        assert_eq!(html(markdown), expected);
+        assert_eq!(html("alerts.md", markdown), expected);
     }
 }
