@@ -9,7 +9,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 use tracing::Level;
@@ -45,7 +45,7 @@ mod warnings;
 
 pub use crate::units::{human_bytes, human_count, human_seconds, utc};
 pub use cleanup_metrics::{CleanupMetrics, PartitionReport};
-pub use describe::{facts, or_unknown};
+pub use describe::{RemedyLine, facts, or_unknown, remedy_lines};
 pub use events::Events;
 pub use failover::{PhantomStatus, RecoveryStatus};
 pub use health::{
@@ -88,6 +88,10 @@ struct MutexGuardedStatus {
     state_logged_at: Option<Instant>,
     /// When the oldest unacknowledged row was read. The outer `None` means that nothing has been reported yet.
     oldest_unconfirmed: Option<Option<Instant>>,
+    /// When the current state began, if that is [`State::Recovering`].
+    recovering_since: Option<Instant>,
+    /// The topics that reject their records.
+    waiting_topics: Vec<String>,
     confirmed_at: Option<Instant>,
     warnings: warnings::Warnings,
 }
@@ -109,6 +113,8 @@ impl Telemetry {
                 status,
                 state_logged_at: None,
                 oldest_unconfirmed: None,
+                recovering_since: None,
+                waiting_topics: Vec::new(),
                 confirmed_at: None,
                 warnings: warnings::Warnings::default(),
             }),
@@ -139,6 +145,8 @@ impl Telemetry {
         let previous = inner.status.state;
         let changed = previous != state || inner.status.reason != reason;
         inner.status.state = state;
+        inner.recovering_since =
+            (state == State::Recovering).then(|| inner.recovering_since.unwrap_or_else(Instant::now));
         inner.status.reason.clone_from(&reason);
         inner.status.remedy.clone_from(&remedy);
         // The line is repeated so that the end of the log always shows why nothing is published.
@@ -187,7 +195,8 @@ impl Telemetry {
             let inner = self.lock();
             (
                 Status { warnings: inner.warnings.current(Instant::now()), ..inner.status.clone() },
-                inner.oldest_unconfirmed,
+                // Every new event waits for a recovery, and the relay cannot see when the first one was committed.
+                inner.recovering_since.map(Some).or(inner.oldest_unconfirmed),
             )
         };
         let counted = |value: i64| u64::try_from(value).unwrap_or(0);
@@ -226,6 +235,21 @@ impl Telemetry {
     /// while the main loop is blocked.
     pub fn oldest_unconfirmed(&self, read_at: Option<Instant>) {
         self.lock().oldest_unconfirmed = Some(read_at);
+    }
+
+    /// Returns the time at which the relay began to recover, or the current time if it is not recovering.
+    pub fn recovery_began(&self) -> SystemTime {
+        SystemTime::now() - self.lock().recovering_since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
+    /// Reports the topics that reject their records.
+    pub fn wait_for_topics(&self, topics: Vec<String>) {
+        self.lock().waiting_topics = topics;
+    }
+
+    fn waiting_topics(&self) -> Vec<String> {
+        let inner = self.lock();
+        if inner.status.state == State::WaitingForTopic { inner.waiting_topics.clone() } else { Vec::new() }
     }
 
     /// Reports the number of parked messages and of the keys that they block.

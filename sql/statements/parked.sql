@@ -111,7 +111,7 @@ FROM placed WHERE NOT is_blocked
 -- name: batch
 -- Reads messages in the order of their ids in $2, and omits those that are undecided. $1 slot, $3 the maximum size of the
 -- values, which the first message may exceed.
-SELECT id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state
+SELECT id, epoch, commit_lsn::text, ordinal, message_id, topic, key, value, headers::text, row::text, state, parked_at
 FROM (SELECT p.*, place, sum(value_bytes) OVER (ORDER BY place) AS total
       FROM unnest($2::int8[]) WITH ORDINALITY AS wanted (id, place),
            LATERAL (SELECT * FROM walpost.parked_messages WHERE id = wanted.id OFFSET 0) p

@@ -81,17 +81,19 @@ async fn run(mut settings: Settings, args: &RunArgs, events: Events) -> Fallible
     settings.shutdown.timeout = limit - CLOSE_WITHIN.min(limit / 3);
     let outbox = Outbox::declared(&settings);
     let telemetry = telemetry_of(&outbox, None);
+    let connector = Connector::new(&outbox.postgres)?;
     let traces = match &outbox.traces.endpoint {
-        Some(endpoint) => Some(Arc::new(TraceExporter::to(endpoint, &outbox.name).map_err(|error| {
-            Failure::caused_by(FailureKind::Configuration, error).context("traces.endpoint is invalid")
-        })?)),
+        Some(endpoint) => {
+            Some(Arc::new(TraceExporter::to(endpoint, &outbox.name, connector.place()).map_err(|error| {
+                Failure::caused_by(FailureKind::Configuration, error).context("traces.endpoint is invalid")
+            })?))
+        }
         None => None,
     };
     traces.iter().for_each(|traces| telemetry.export_traces(traces.clone()));
-    let connector = Connector::new(&outbox.postgres)?;
     // This reports an invalid topic template before anything is started.
     Router::new(&outbox)?;
-    let status = ProcessStatus::with_events(telemetry.clone(), connector.place(), events);
+    let status = ProcessStatus::with_events(telemetry.clone(), &outbox.name, connector.place(), events);
     let credentials = Credentials::of(&outbox).map_err(InvalidKafkaSettings::from)?;
     status.certificates.watch(certificates::in_use(&outbox, &connector, &credentials));
     let admin = start_admin_server(outbox.http.clone(), status.clone()).await?;

@@ -17,7 +17,8 @@ use crate::features::evidence::outbox;
 use crate::features::shards;
 use crate::status::client::{RequestError, TIMEOUT, request_status};
 use crate::status::{
-    RecentActivity, ScheduledStatus, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown, readiness,
+    RecentActivity, RemedyLine, ScheduledStatus, SlotStatus, State, Status, WalStatus, facts, json_text, or_unknown,
+    readiness, remedy_lines,
 };
 use crate::stream::session::slot_status;
 
@@ -167,7 +168,10 @@ fn print_text(status: &Status, note: Option<String>, runbook: &str, out: &mut dy
     }
     line("reason", status.reason())?;
     if let Some(remedy) = &status.remedy {
-        line("remedy", remedy)?;
+        for (index, RemedyLine::Text(text) | RemedyLine::Command(text)) in remedy_lines(remedy).into_iter().enumerate()
+        {
+            line(if index == 0 { "remedy" } else { "" }, text)?;
+        }
     }
     if let Some(section) = status.runbook_section() {
         line("see", &format!("{runbook}#{section}"))?;

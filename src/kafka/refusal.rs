@@ -158,10 +158,7 @@ impl TopicProblem {
             (Some(CreationObstacle::NotAuthorized), _) => {
                 format!("let walpost's principal create it: {}; or create it: {create}", grant("Create"))
             }
-            (_, code) if is_missing(code) => format!(
-                "create the topic {topic:?} ({create}), or restart walpost with topics.create = {{ partitions = 6, \
-                 replication = 3 }}, or with fewer replicas if there are fewer brokers"
-            ),
+            (_, code) if is_missing(code) => format!("create the topic: `{create}`"),
             (_, Code::TopicAuthorizationFailed) => {
                 format!("grant walpost's principal Write on the topic: {}", grant("Write"))
             }

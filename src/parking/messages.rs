@@ -1,5 +1,7 @@
 //! Reads and writes `walpost.parked_messages`. [`crate::parking::queues`] decides what is parked.
 
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
 use bytes::Bytes;
 use tokio_postgres::Row;
 
@@ -72,12 +74,19 @@ pub struct ActionableMessage {
     /// The reason why a value that stayed in the outbox is unavailable.
     pub missing: Option<String>,
     pub resolution: ParkedAction,
+    pub parked_at: SystemTime,
 }
 
 impl ActionableMessage {
     /// Returns the topic and key within which the message is ordered.
     pub fn scope(&self) -> Option<OrderingScope> {
         OrderingScope::of(&self.topic.as_deref()?.into(), self.key.as_ref())
+    }
+
+    /// Returns the time of the message's commit if it is known, and otherwise the time at which it was parked.
+    pub fn waiting_since(&self) -> SystemTime {
+        let committed_ms = self.row.as_ref().and_then(|row| row.details()?.committed_ms);
+        committed_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms))).unwrap_or(self.parked_at)
     }
 
     /// Returns whether this is a gap in the given state, which is `gaps::OPEN` or `gaps::CLOSED`.
@@ -243,6 +252,7 @@ impl FromRow for ActionableMessage {
             headers: headers.unwrap_or_default(),
             row: stored.flatten(),
             large_columns: Vec::new(),
+            parked_at: row.try_get(11)?,
             resolution: if row.try_get::<_, &str>(10)? == "discard" {
                 ParkedAction::Discard
             } else {

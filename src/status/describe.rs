@@ -162,6 +162,25 @@ fn shard_line(shard: &ShardStatus) -> String {
     format!("{}{lag}{published}{recovery}", shard.state)
 }
 
+/// A part of a remedy that is shown on its own line.
+#[derive(Debug, PartialEq, Eq)]
+pub enum RemedyLine<'a> {
+    Text(&'a str),
+    Command(&'a str),
+}
+
+/// Splits a remedy around a command of Kafka's tools in backticks, which is too long to copy from within a sentence.
+pub fn remedy_lines(remedy: &str) -> Vec<RemedyLine<'_>> {
+    let parts = remedy.find("`kafka-").and_then(|start| Some((&remedy[..start], remedy[start + 1..].split_once('`')?)));
+    let Some((before, (command, after))) = parts else { return vec![RemedyLine::Text(remedy)] };
+    let mut lines = vec![RemedyLine::Text(before.trim_end()), RemedyLine::Command(command)];
+    let after = after.trim_start_matches([';', '.', ' ']);
+    if !after.is_empty() {
+        lines.push(RemedyLine::Text(after));
+    }
+    lines
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -188,7 +188,7 @@ mod tests {
     fn seen(log: impl FnOnce(&Telemetry)) -> Events {
         let events = Events::default();
         let telemetry = Telemetry::new("1.2.3", &[]);
-        let _board = ProcessStatus::with_events(telemetry.clone(), "", events.clone());
+        let _board = ProcessStatus::with_events(telemetry.clone(), "walpost", "", events.clone());
         tracing::subscriber::with_default(tracing_subscriber::registry().with(events.clone()), || log(&telemetry));
         events
     }

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use openssl::{base64, sha::sha256};
 
-use super::describe::{facts, or_unknown};
+use super::describe::{RemedyLine, facts, or_unknown, remedy_lines};
 use super::health::{ShardStatus, SlotStatus, Status};
 use super::recent::{EventStatus, RecentActivity, TopicStatus};
 use super::summary::{
@@ -81,7 +81,11 @@ fn state(page: &mut String, status: &Status) {
         *page += &format!("<p class=\"remedy\"><b>Note:</b> {}</p>\n", with_code(&escaped(&note)));
     }
     if let Some(remedy) = &status.remedy {
-        *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", with_code(&escaped(remedy)));
+        let lines = remedy_lines(remedy).into_iter().map(|line| match line {
+            RemedyLine::Text(text) => with_code(&escaped(text)),
+            RemedyLine::Command(command) => format!("<code class=\"command\">{}</code>", escaped(command)),
+        });
+        *page += &format!("<p class=\"remedy\"><b>What to do:</b> {}</p>\n", Vec::from_iter(lines).join(" "));
     }
     if let Some(section) = status.runbook_section() {
         *page += &format!("<p>See <a href=\"runbook#{section}\">the runbook</a>.</p>\n");
@@ -154,8 +158,9 @@ fn shards(page: &mut String, status: &Status) {
 
 fn topics(page: &mut String, recent: &RecentActivity) {
     let row = |topic: &TopicStatus| {
+        let rate = or_unknown(topic.published_per_second.map(human_rate));
         let cells = [
-            ("number", or_unknown(topic.published_per_second.map(human_rate))),
+            if topic.waiting { ("number failed", "waiting".to_owned()) } else { ("number", rate) },
             ("number", human_count(topic.published)),
             (if topic.failed > 0 { "number failed" } else { "number" }, human_count(topic.failed)),
         ];

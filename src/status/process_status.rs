@@ -1,7 +1,7 @@
 //! Combines the relays of a process into one status. A single relay is shown as it is. Shards are shown both
 //! individually and in total, and the total is ready only if every shard is.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use prometheus::proto::MetricFamily;
@@ -47,19 +47,20 @@ struct LatencySamples {
 impl ProcessStatus {
     /// Creates the status of a process with one relay. `database` has the form `host:port/name`.
     pub fn of(relay: Arc<Telemetry>, database: &str) -> Arc<ProcessStatus> {
-        ProcessStatus::with_events(relay, database, Events::default())
+        ProcessStatus::with_events(relay, "walpost", database, Events::default())
     }
 
-    /// Like [`ProcessStatus::of`], but takes the recent events from `events`.
-    pub fn with_events(relay: Arc<Telemetry>, database: &str, events: Events) -> Arc<ProcessStatus> {
+    /// Like [`ProcessStatus::of`], but for the service `name`, and with the recent events from `events`.
+    pub fn with_events(relay: Arc<Telemetry>, name: &str, database: &str, events: Events) -> Arc<ProcessStatus> {
         let outbox_name = relay.status().slot.name.unwrap_or_default();
         let info = Registry::new();
         let labels = Opts::new(
             "walpost_relay_info",
-            "Always 1. The labels give the configured slot and its database, and are the same for all replicas of an \
-             outbox.",
+            "Always 1. The labels give the setting `name`, the configured slot and its database, and are the same for \
+             all replicas of an outbox.",
         );
-        let labels = labels.const_label("database", database).const_label("slot", &outbox_name);
+        let labels =
+            labels.const_label("relay", name).const_label("database", database).const_label("slot", &outbox_name);
         add(&info, IntGauge::with_opts(labels)).set(1);
         relay.report_to(&events);
         let relays = RwLock::new(vec![relay]);
@@ -132,7 +133,8 @@ impl ProcessStatus {
 
     /// Returns the current status together with the recent activity.
     pub fn status(&self) -> Status {
-        let mut recent = self.samples().recent(self.topics(), &self.events.failed());
+        let waiting = BTreeSet::from_iter(self.relays().iter().flat_map(|relay| relay.waiting_topics()));
+        let mut recent = self.samples().recent(self.topics(), &self.events.failed(), &waiting);
         recent.events = self.events.newest();
         let latencies = self.latencies().end_to_end.of_last_minute(self.latency_counts(Metrics::end_to_end_latencies));
         (recent.latency_p50_seconds, recent.latency_p99_seconds) = (latencies.quantile(0.5), latencies.quantile(0.99));
@@ -364,7 +366,7 @@ mod tests {
         );
         assert_eq!(text.matches("# TYPE walpost_messages_published_total").count(), 1);
         assert_eq!(text.lines().filter(|line| line.starts_with("walpost_build_info")).count(), 1);
-        let info = "walpost_relay_info{database=\"db:5432/shop\",slot=\"walpost_1_0\"} 1\n";
+        let info = "walpost_relay_info{database=\"db:5432/shop\",relay=\"walpost\",slot=\"walpost_1_0\"} 1\n";
         assert!(text.contains(info), "{text}");
         assert_eq!(text.lines().filter(|line| line.starts_with("process_start_time_seconds")).count(), 1);
     }

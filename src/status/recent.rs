@@ -1,7 +1,7 @@
 //! The recent history in the status: the lag, the publishing rate and the growth of the retained WAL. This module
 //! computes rates and series from samples, and does no I/O.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ pub struct RecentActivity {
     pub history: LagAndRateHistory,
     /// The number of topics that the relay has published to.
     pub topic_count: usize,
-    /// At most ten topics: those with failures first, then those with the highest rates.
+    /// At most ten topics: those that are waiting or have failures first, then those with the highest rates.
     pub topics: Vec<TopicStatus>,
     /// State changes, producer replacements, warnings and errors, with the newest first.
     pub events: Vec<EventStatus>,
@@ -76,6 +76,8 @@ pub struct TopicStatus {
     pub published_per_second: Option<f64>,
     /// The number of messages that could not be sent in their current form.
     pub failed: u64,
+    /// Whether the topic's events are waiting, because it does not exist or rejects every record.
+    pub waiting: bool,
 }
 
 /// A state change or a notable log line.
@@ -144,8 +146,16 @@ impl Samples {
     }
 
     /// Computes the recent activity, except for its events. `topics` and `failed` hold the current numbers of published
-    /// and failed messages for each topic.
-    pub(super) fn recent(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> RecentActivity {
+    /// and failed messages for each topic, and `waiting` the topics that reject their records.
+    pub(super) fn recent(
+        &self,
+        mut topics: HashMap<String, u64>,
+        failed: &BTreeMap<String, u64>,
+        waiting: &BTreeSet<String>,
+    ) -> RecentActivity {
+        for name in waiting {
+            topics.entry(name.clone()).or_default();
+        }
         let while_blocked = self.growth_while_blocked();
         let accumulates = while_blocked.is_some() || self.retained_wal_accumulates();
         let growth = while_blocked
@@ -165,7 +175,7 @@ impl Samples {
             acknowledgement_p99_seconds: None,
             history: self.history(),
             topic_count: topics.len(),
-            topics: self.topics(topics, failed),
+            topics: self.topics(topics, failed, waiting),
             events: Vec::new(),
         }
     }
@@ -209,7 +219,12 @@ impl Samples {
         }
     }
 
-    fn topics(&self, topics: HashMap<String, u64>, failed: &BTreeMap<String, u64>) -> Vec<TopicStatus> {
+    fn topics(
+        &self,
+        topics: HashMap<String, u64>,
+        failed: &BTreeMap<String, u64>,
+        waiting: &BTreeSet<String>,
+    ) -> Vec<TopicStatus> {
         let rate = |name: &str| {
             let (began, first) = self.topics.front()?;
             let (ended, last) = self.topics.back()?;
@@ -223,12 +238,13 @@ impl Samples {
                 published,
                 published_per_second: rate(&name),
                 failed: failed.get(&name).copied().unwrap_or_default(),
+                waiting: waiting.contains(&name),
                 name,
             })
             .collect();
         let order = |topic: &TopicStatus| {
             let rate = topic.published_per_second.unwrap_or_default();
-            (topic.failed, (rate * 10.0) as u64, topic.published)
+            (topic.waiting, topic.failed, (rate * 10.0) as u64, topic.published)
         };
         all.sort_by(|one, other| order(other).cmp(&order(one)).then_with(|| one.name.cmp(&other.name)));
         all.truncate(TOPICS_SHOWN);
@@ -269,7 +285,7 @@ mod tests {
     fn rates_and_the_remaining_time_are_derived_from_the_samples() {
         let mut samples = Samples::default();
         let start = Instant::now();
-        let nothing = samples.recent(HashMap::new(), &BTreeMap::new());
+        let nothing = samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new());
         assert_eq!((nothing.published_per_second, nothing.safe_wal_seconds), (None, None));
         for step in 0..30u64 {
             let at = start + SAMPLE_EVERY * u32::try_from(step).unwrap();
@@ -277,7 +293,7 @@ mod tests {
             let stalled = Status { state: State::Stalled, ..status(step * 50, step * 5_000, Some(safe)) };
             samples.add(at, &stalled, HashMap::new());
         }
-        let recent = samples.recent(HashMap::new(), &BTreeMap::new());
+        let recent = samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new());
         assert_eq!(recent.published_per_second, Some(10.0));
         assert_eq!(recent.retained_wal_bytes_per_second, Some(1_000.0));
         assert_eq!(recent.safe_wal_seconds, Some(855.0));
@@ -287,7 +303,7 @@ mod tests {
         for step in 30..60u32 {
             samples.add(start + SAMPLE_EVERY * step, &status(0, 0, Some(1 << 30)), HashMap::new());
         }
-        let recent = samples.recent(HashMap::new(), &BTreeMap::new());
+        let recent = samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new());
         assert_eq!((recent.safe_wal_seconds, recent.retained_wal_bytes_per_second), (None, Some(0.0)));
     }
 
@@ -301,7 +317,7 @@ mod tests {
             status.slot.confirmed_flush_lsn = Some(Lsn(confirmed));
             samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
         }
-        assert_eq!(samples.recent(HashMap::new(), &BTreeMap::new()).safe_wal_seconds, Some(600.0));
+        assert_eq!(samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new()).safe_wal_seconds, Some(600.0));
     }
 
     /// Whether any time is predicted within an hour of streaming. The server is idle for `idle_steps`, and then writes
@@ -315,7 +331,7 @@ mod tests {
             let safe = (64 << 30) + restart - restart % WAL_SEGMENT_BYTES - written(step);
             let status = status(0, written(step) - restart, i64::try_from(safe).ok());
             samples.add(start + SAMPLE_EVERY * u32::try_from(step).unwrap(), &status, HashMap::new());
-            samples.recent(HashMap::new(), &BTreeMap::new()).safe_wal_seconds.is_some()
+            samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new()).safe_wal_seconds.is_some()
         })
     }
 
@@ -338,7 +354,8 @@ mod tests {
             }
             samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
         }
-        let LagAndRateHistory { lag_bytes, .. } = samples.recent(HashMap::new(), &BTreeMap::new()).history;
+        let LagAndRateHistory { lag_bytes, .. } =
+            samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new()).history;
         assert_eq!((lag_bytes.len(), lag_bytes[118], lag_bytes[119]), (120, Some(7), None));
     }
 
@@ -349,7 +366,7 @@ mod tests {
         samples.add(start, &status(0, 0, None), topics([("busy", 0), ("calm", 900)]));
         let now = topics([("busy", 500), ("calm", 900)]);
         samples.add(start + SAMPLE_EVERY, &status(0, 0, None), now.clone());
-        let recent = samples.recent(now, &BTreeMap::from([("broken".to_owned(), 2)]));
+        let recent = samples.recent(now, &BTreeMap::from([("broken".to_owned(), 2)]), &BTreeSet::new());
         let shown: Vec<_> = recent.topics.iter().map(|t| (t.name.as_str(), t.published_per_second, t.failed)).collect();
         assert_eq!(shown, [("broken", Some(0.0), 2), ("busy", Some(100.0), 0), ("calm", Some(0.0), 0)]);
         assert_eq!(recent.topic_count, 2);

@@ -76,6 +76,10 @@ pub fn readiness(status: &Status) -> &'static str {
 
 /// Returns the key figures, with the most important first.
 pub fn summaries(status: &Status) -> Vec<KeyFigure> {
+    // Only the leader has the other figures.
+    if status.state == State::Standby {
+        return [lag, parked, headroom, connections].map(|summary| summary(status)).into();
+    }
     [lag, latency, published, in_flight, parked, headroom, connections].map(|summary| summary(status)).into()
 }
 
@@ -94,7 +98,8 @@ fn lag(status: &Status) -> KeyFigure {
         (None, Some(wal)) => (wal, "of WAL; waiting rows are unknown".to_owned()),
         (None, None) => ("unknown".to_owned(), String::new()),
     };
-    normal("Lag", value, status.staleness().map_or(detail, str::to_owned))
+    let detail = status.staleness().map_or(detail, str::to_owned);
+    KeyFigure { label: "Lag", value, detail, alarming: status.unusual_wait().is_some() }
 }
 
 fn latency(status: &Status) -> KeyFigure {
@@ -103,9 +108,8 @@ fn latency(status: &Status) -> KeyFigure {
         return normal(LABEL, "unknown".to_owned(), String::new());
     };
     // The percentiles describe only the rows that have arrived.
-    if let Some(seconds) = status.unusual_wait() {
-        let value = format!("> {}", human_seconds(seconds));
-        return KeyFigure { label: LABEL, value, detail: "for the oldest waiting row".to_owned(), alarming: true };
+    if status.unusual_wait().is_some() {
+        return normal(LABEL, "delayed".to_owned(), "until the waiting rows have arrived".to_owned());
     }
     if matches!(status.state, State::Stalled | State::Stopped) {
         return normal(LABEL, "unknown".to_owned(), "no rows are being published".to_owned());
@@ -117,9 +121,6 @@ fn latency(status: &Status) -> KeyFigure {
 }
 
 fn published(status: &Status) -> KeyFigure {
-    if status.state == State::Standby {
-        return normal("Published", "unknown".to_owned(), "only the leader publishes".to_owned());
-    }
     let rate = status.recent.as_ref().and_then(|recent| recent.published_per_second);
     let detail = status.published.map(|count| format!("{} since startup", human_count(count)));
     normal("Published", or_unknown(rate.map(human_rate)), detail.unwrap_or_default())
@@ -239,9 +240,11 @@ mod tests {
             oldest_unconfirmed_seconds: Some(42.0),
             ..Status::of(State::CatchingUp)
         };
-        assert_eq!(answer(&status, "Lag"), ("42.0 s".into(), "3.0 MiB of WAL".into(), false));
+        assert_eq!(answer(&status, "Lag"), ("42.0 s".into(), "3.0 MiB of WAL".into(), true));
         status.state = State::Standby;
         assert_eq!(answer(&status, "Lag").0, "3.0 MiB");
+        let labels = Vec::from_iter(summaries(&status).iter().map(|figure| figure.label));
+        assert_eq!(labels, ["Lag", "Parked", "WAL headroom", "Connections"]);
     }
 
     #[test]
@@ -261,7 +264,7 @@ mod tests {
         assert_eq!(answer(&status, "WAL headroom").1, "until the slot is invalidated");
         assert_eq!(answer(&status, "Latency").0, "unknown");
         status.oldest_unconfirmed_seconds = Some(34.0);
-        assert_eq!(answer(&status, "Latency").0, "> 34.0 s");
+        assert_eq!([answer(&status, "Lag").0, answer(&status, "Latency").0], ["34.0 s", "delayed"]);
     }
 
     #[test]

@@ -34,7 +34,7 @@ pub struct TraceExporter {
 
 impl TraceExporter {
     /// Creates an exporter for the collector at `endpoint`. `OTEL_SERVICE_NAME` takes precedence over `service`.
-    pub fn to(endpoint: &str, service: &str) -> Result<TraceExporter, TracesError> {
+    pub fn to(endpoint: &str, service: &str, database: &str) -> Result<TraceExporter, TracesError> {
         let endpoint = endpoint.trim_end_matches('/');
         let endpoint = if endpoint.ends_with(PATH) { endpoint.to_owned() } else { format!("{endpoint}{PATH}") };
         // The exporter logs its endpoint, so the credentials are removed from it.
@@ -50,7 +50,9 @@ impl TraceExporter {
         if std::env::var_os("OTEL_SERVICE_NAME").is_none() {
             resource = resource.with_service_name(service.to_owned());
         }
-        let resource = resource.with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION"))).build();
+        let version = KeyValue::new("service.version", env!("CARGO_PKG_VERSION"));
+        let resource =
+            resource.with_attributes([version, KeyValue::new("walpost.database", database.to_owned())]).build();
         let provider = SdkTracerProvider::builder().with_resource(resource).with_batch_exporter(exporter).build();
         let tracer = provider.tracer("walpost");
         let propagator = TraceContextPropagator::new();

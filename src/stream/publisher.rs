@@ -251,9 +251,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         for delivery in deliveries.drain(..) {
             match delivery {
                 Delivery::Delivered { ticket, topic, bytes, publish_latency, at } => {
-                    let was_parked = self.retries.on_delivered(ticket);
+                    let parked_since = self.retries.on_delivered(ticket);
                     let committed = self.window.on_stored(ticket);
-                    let commit_time = if was_parked { None } else { committed };
+                    let commit_time = parked_since.or(committed);
                     let record = DeliveredRecord { ticket, topic, bytes, publish_latency, age: now - at, commit_time };
                     self.observer.delivered(record, self.window.sink);
                 }

@@ -163,6 +163,7 @@ fn work(entry: &ParkedEntry) -> ActionableMessage {
         row: message.row,
         large_columns: Vec::new(),
         missing: None,
+        parked_at: std::time::SystemTime::now(),
         resolution: if entry.resolution == ParkedEntryState::Discard {
             ParkedAction::Discard
         } else {

@@ -3,7 +3,8 @@
 use crate::printable;
 use crate::status::client::{RequestError, StatusResponse};
 use crate::status::{
-    RecentActivity, Severity, Status, outbox_title, overall_severity, readiness, severity, state_title, summaries,
+    RecentActivity, RemedyLine, Severity, Status, outbox_title, overall_severity, readiness, remedy_lines, severity,
+    state_title, summaries,
 };
 use crate::units::{ago, human_bytes, human_count, human_rate};
 
@@ -144,7 +145,11 @@ impl ScreenBuilder {
             self.wrapped(&format!("Note: {note}"));
         }
         if let Some(remedy) = &status.remedy {
-            self.wrapped(&format!("What to do: {remedy}"));
+            for (index, RemedyLine::Text(text) | RemedyLine::Command(text)) in
+                remedy_lines(remedy).into_iter().enumerate()
+            {
+                self.wrapped(&format!("{}{text}", if index == 0 { "What to do: " } else { "" }));
+            }
         }
         for warning in &status.warnings {
             self.wrapped(&format!("Warning: {}; {}", warning.reason, warning.remedy));
@@ -205,8 +210,9 @@ impl ScreenBuilder {
         }
         self.heading(&format!("{:>12} {:>14} {:>8}  Topic", "Now", "Published", "Failed"));
         for topic in &recent.topics {
-            let style = if topic.failed > 0 { LineStyle::Bad } else { LineStyle::Plain };
+            let style = if topic.waiting || topic.failed > 0 { LineStyle::Bad } else { LineStyle::Plain };
             let rate = topic.published_per_second.map(human_rate).unwrap_or_default();
+            let rate = if topic.waiting { "waiting" } else { &rate };
             let published = human_count(topic.published);
             let failed = human_count(topic.failed);
             self.hanging(style, &format!("{rate:>12} {published:>14} {failed:>8}  "), &topic.name);

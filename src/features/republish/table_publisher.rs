@@ -34,6 +34,7 @@ use crate::units::Lsn;
 
 mod counts;
 mod first_pass;
+mod latency;
 mod progress;
 mod requests;
 mod source;
@@ -194,6 +195,8 @@ impl<'a> TablePublisher<'a> {
         sink: &mut KafkaSink,
     ) -> Result<(), PublishError> {
         let mut tally = self.take_tally(source);
+        let recovering_relay = self.telemetry.filter(|_| self.origin == TableReadingCommand::Recover);
+        tally.latencies = recovering_relay.map(|relay| latency::RowLatencies::new(relay.recovery_began()));
         let parking = take(&mut self.parking);
         let ValidatedTable { table, router, layout, .. } = source;
         let mode =
@@ -220,9 +223,11 @@ impl<'a> TablePublisher<'a> {
                 only_parked_are_left || blocks_reading
             };
             publisher.step(now, self.store.as_ref().map(|(client, store)| (*client, store)), parks_now).await?;
-            if let Some(Telemetry { metrics, .. }) = self.telemetry
-                && self.origin == TableReadingCommand::Recover
-            {
+            if let Some(Telemetry { metrics, .. }) = recovering_relay {
+                if let Some(mut latencies) = publisher.observer_mut().latencies.take() {
+                    latencies.flush(metrics, publisher.sink());
+                    publisher.observer_mut().latencies = Some(latencies);
+                }
                 metrics.messages_published.inc_by(publisher.observer().delivered - before.0);
                 metrics.bytes_published.inc_by(publisher.observer().delivered_bytes - before.1);
             }

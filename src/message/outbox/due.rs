@@ -53,6 +53,11 @@ pub fn is_schedule(column: &str) -> bool {
     name == "notbefore" || VERBS.iter().filter_map(|verb| name.strip_prefix(verb)).any(|rest| ENDINGS.contains(&rest))
 }
 
+/// Returns the time that a timestamp stands for, in whole seconds.
+pub fn system_time(text: &[u8]) -> Option<SystemTime> {
+    UNIX_EPOCH.checked_add(Duration::from_secs(u64::try_from(unix_seconds(text)?).ok()?))
+}
+
 /// Parses a timestamp such as `2026-11-30 16:00:00`, and ignores any fraction and zone that follow it.
 /// A number counts seconds, milliseconds, microseconds or nanoseconds since 1970, as its size shows.
 fn unix_seconds(text: &[u8]) -> Option<i64> {

@@ -33,6 +33,9 @@ pub struct RecordDetails {
     pub in_table: Option<ValueReference>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceRow>,
+    /// The Unix time of a deferred record's commit, from which its latency is measured.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub committed_ms: Option<u64>,
     /// Whether the record comes from the stream and only waits for its topic. This field must be the last one (see
     /// [`DEFERRED_END`](crate::database::encoding::parked::DEFERRED_END)).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -186,6 +189,7 @@ mod tests {
                     row: serde_json::from_str(r#"{"a":1,"deferred":true}"#).unwrap(),
                     value_column: None,
                 }),
+                committed_ms: Some(7),
                 deferred,
             };
             let least = RecordDetails { partition_hash: Some(3), deferred, ..RecordDetails::default() };

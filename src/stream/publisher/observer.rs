@@ -28,6 +28,6 @@ pub(crate) struct DeliveredRecord {
     pub publish_latency: Duration,
     /// The time since the broker acknowledged the record.
     pub age: Duration,
-    /// None for a message that was parked.
+    /// For a parked message, this may be the time at which it was parked.
     pub commit_time: Option<SystemTime>,
 }

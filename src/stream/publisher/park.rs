@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -64,7 +65,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let error = "it waits for its topic, and is published automatically; walpost status gives the cause";
         let state = ParkingCause::Deferred { reason: ROUTE.to_owned(), error: error.to_owned() };
         let partition_hash = Some(record.partition_hash);
-        let details = RecordDetails { partition_hash, deferred: true, ..RecordDetails::default() };
+        let committed = self.window.tracker.commit_time(ticket).and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let committed_ms = committed.and_then(|time| u64::try_from(time.as_millis()).ok());
+        let details = RecordDetails { partition_hash, committed_ms, deferred: true, ..RecordDetails::default() };
         let message = self.message_of(ticket, record, state, details);
         self.park(ticket, message);
     }

@@ -303,8 +303,8 @@ impl ParkedRetries {
         self.batch.next_record(window, queues, &mut self.awaited)
     }
 
-    /// Notes a delivery, and returns whether the record was a parked one.
-    pub(super) fn on_delivered(&mut self, ticket: Ticket) -> bool {
+    /// Notes a delivery, and returns the time since which the record has waited if it was a parked one.
+    pub(super) fn on_delivered(&mut self, ticket: Ticket) -> Option<std::time::SystemTime> {
         self.batch.on_delivered(ticket)
     }
 

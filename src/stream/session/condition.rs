@@ -216,11 +216,7 @@ fn waiting_for(topic: &BlockedTopic, facts: &SessionFacts<'_>) -> Diagnosis {
     if facts.kafka_connected && !(facts.is_reading_blocked || facts.quiet || is_stuck || is_late) {
         diagnosis.reason += "; other topics continue";
     }
-    diagnosis.remedy = format!(
-        "if the topic's name is wrong, correct route.topic, or correct or discard the events once `walpost parked \
-         list` shows them; if the name is right, {}",
-        diagnosis.remedy
-    );
+    diagnosis.remedy += ". If the topic's name is wrong, correct route.topic, or see `walpost parked list`";
     diagnosis
 }
 
@@ -426,7 +422,7 @@ mod tests {
         let parked = || SessionFacts { awaited_topic: missing_topic(TOPIC_PATIENCE), kafka_connected: true, ..calm() };
         let (_, Diagnosis { reason, remedy }) = of(&parked());
         assert!(reason.ends_with("unknown topic; other topics continue"), "{reason}");
-        assert!(remedy.starts_with("if the topic's name is wrong") && remedy.contains("is right, create it"));
+        assert!(remedy.starts_with("create it; ") && remedy.contains("If the topic's name is wrong"));
         let waiting = missing_topic(TOPIC_PATIENCE).map(SinkWaitReason::Topic);
         assert_eq!(of(&SessionFacts { waiting, rows_wait: true, ..parked() }), of(&parked()));
         for blocked in [

@@ -54,7 +54,6 @@ impl<'a> PublishMetricsRecorder<'a> {
             let topic = &self.topics[run[0].topic.0 as usize];
             let messages = run.len() as u64;
             topic.published(messages, run.iter().map(|record| record.bytes as u64).sum());
-            // A retried message has no commit time, because it waited for an operator.
             let Some(commit_time) = run[0].commit_time else { continue };
             let latency = now.duration_since(commit_time).unwrap_or(Duration::ZERO).saturating_sub(run[0].age);
             topic.observe_end_to_end(latency, messages);
@@ -130,7 +129,7 @@ mod tests {
         assert_eq!(metrics.publish_latency.get_sample_count(), 6);
         let sum = metrics.publish_latency.get_sample_sum();
         assert!((sum - 0.010).abs() < 1e-9, "{sum}");
-        // The delivery without a commit time is a retry, which has no end-to-end latency.
+        // The delivery without a commit time has no end-to-end latency.
         let observed = topics.each_ref().map(|topic| topic.observed());
         assert_eq!(observed.map(|(count, seconds)| (count, seconds.round())), [(4, 35.0), (1, 7.0)]);
     }

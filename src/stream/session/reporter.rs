@@ -87,6 +87,8 @@ impl StateReporter {
         let unread_since = self.unread.overdue_since(read_state.read_to, now);
         let awaited_topic = publisher.awaited_topic();
         let deferred_since = awaited_topic.as_ref().map(|topic| topic.since);
+        let refusing = sink.refusing_topics(TOPIC_PATIENCE);
+        to.wait_for_topics(refusing.iter().chain(&awaited_topic).map(|blocked| blocked.topic.clone()).collect());
         let since_delivery = now - publisher.last_delivery();
         // Under load, the window is often full for a moment.
         let is_full = matches!(reading.pause, Some(ReadPause::WindowFull | ReadPause::RecordPending));

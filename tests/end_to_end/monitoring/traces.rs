@@ -17,6 +17,12 @@ fn collector() -> (String, Receiver<Span>) {
         let is_known = request.headers.contains("Basic d2FscG9zdDpzZWNyZXQ=");
         assert!(request.line == "POST /v1/traces" && is_known, "{} {}", request.line, request.headers);
         let request = ExportTraceServiceRequest::decode(&request.body[..]).expect("a request of OTLP");
+        for of_relay in &request.resource_spans {
+            let attributes = &of_relay.resource.as_ref().expect("a resource").attributes;
+            let value = |key| format!("{:?}", attributes.iter().find(|it| it.key == key).map(|it| &it.value));
+            assert!(value("service.name").contains("\"orders\""), "{attributes:?}");
+            assert!(value("walpost.database").contains("/app"), "{attributes:?}");
+        }
         let of_scopes = request.resource_spans.into_iter().flat_map(|of| of.scope_spans);
         of_scopes.flat_map(|of| of.spans).for_each(|span| spans.send(span).expect("a test that listens"));
         String::new()
@@ -30,7 +36,8 @@ fn a_row_continues_its_trace_and_its_record_keeps_the_header() {
     let outbox = NumberedOutbox::new(&postgres, kafka);
     let (address, spans) = collector();
     let address = address.replace("://", "://walpost:secret@");
-    let relay = outbox.fixture.walpost("run").env("WALPOST_TRACES_ENDPOINT", address).spawn();
+    outbox.fixture.walpost("setup --adopt --name orders").succeeds(seconds(30));
+    let relay = outbox.fixture.walpost("run --name orders").env("WALPOST_TRACES_ENDPOINT", address).spawn();
     let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let unsampled = "00-1af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
     for traceparent in [parent, unsampled] {
@@ -41,6 +48,7 @@ fn a_row_continues_its_trace_and_its_record_keeps_the_header() {
         ));
     }
     relay.wait_published(2, seconds(40));
+    assert_eq!(relay.metric("walpost_relay_info", "relay=\"orders\""), Some(1.0));
     relay.stop();
     let span = wait_some(seconds(20), "a span", || spans.try_recv().ok());
     assert_eq!(hex::encode(&span.trace_id), "0af7651916cd43dd8448eb211c80319c");

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::kafka::KafkaSink;
+use super::latency::RowLatencies;
+use crate::kafka::{KafkaSink, Ticket};
+use crate::message::router::Record;
 use crate::parking::queues::ParkingCause;
 use crate::stream::publisher::{DeliveredRecord, PublishObserver};
 
@@ -46,11 +48,16 @@ pub(crate) struct RowCounts {
     pub topics: BTreeMap<Arc<str>, u64>,
     pub(super) delivered: u64,
     pub(super) delivered_bytes: u64,
+    /// This is set while a relay recovers.
+    pub(super) latencies: Option<RowLatencies>,
 }
 
 impl RowCounts {
     /// The session prints times in ISO style and UTC, so their texts are ordered.
     pub(super) fn note_creation(&mut self, created_at: Option<&[u8]>) {
+        if let Some(latencies) = &mut self.latencies {
+            latencies.on_row(created_at);
+        }
         if let Some(time) = created_at
             && self.oldest_created_at.as_deref().is_none_or(|oldest| time < oldest)
         {
@@ -65,7 +72,16 @@ impl RowCounts {
 }
 
 impl PublishObserver for &mut RowCounts {
+    fn sent(&mut self, ticket: Ticket, _: &Record) {
+        if let Some(latencies) = &mut self.latencies {
+            latencies.on_sent(ticket);
+        }
+    }
+
     fn delivered(&mut self, record: DeliveredRecord, _: &KafkaSink) {
+        if let Some(latencies) = &mut self.latencies {
+            latencies.on_delivered(record.ticket, record.topic);
+        }
         self.delivered += 1;
         self.delivered_bytes += record.bytes as u64;
     }

@@ -1,6 +1,7 @@
 //! The messages of one round of retries, from the poll that has found them to the outcome that is stored.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::SystemTime;
 
 use super::awaited::AwaitedTopics;
 use super::record::RetryRecords;
@@ -26,6 +27,7 @@ struct RetriedMessage {
     id: i64,
     /// A message without a key belongs to no queue.
     queue: Option<OrderingScope>,
+    waiting_since: SystemTime,
 }
 
 /// What [`RetryBatch::add`] has done with a message.
@@ -69,9 +71,10 @@ impl RetryBatch {
             return Added::Failed;
         }
         let Some(records) = records else { return Added::Accepted };
+        let waiting_since = message.waiting_since();
         match records.build(message, queues) {
             Ok(Some(record)) => {
-                self.waiting.push_back((RetriedMessage { id, queue }, record));
+                self.waiting.push_back((RetriedMessage { id, queue, waiting_since }, record));
                 Added::Accepted
             }
             Ok(None) => {
@@ -134,16 +137,16 @@ impl RetryBatch {
         }
     }
 
-    /// Notes a delivery, and returns whether the record was one of this batch.
-    pub(super) fn on_delivered(&mut self, ticket: Ticket) -> bool {
-        let Some(message) = self.in_flight.remove(&ticket) else { return false };
+    /// Notes a delivery. If the record was one of this batch, this returns the time since which it has waited.
+    pub(super) fn on_delivered(&mut self, ticket: Ticket) -> Option<SystemTime> {
+        let message = self.in_flight.remove(&ticket)?;
         self.outcome.done.push(message.id);
-        true
+        Some(message.waiting_since)
     }
 
     /// Notes a rejection, and returns whether the record was one of this batch. The rest of its queue is withdrawn.
     pub(super) fn on_refused(&mut self, window: &mut Window<'_>, ticket: Ticket, reason: &str, error: &str) -> bool {
-        let Some(RetriedMessage { id, queue }) = self.in_flight.remove(&ticket) else { return false };
+        let Some(RetriedMessage { id, queue, .. }) = self.in_flight.remove(&ticket) else { return false };
         window.abandon(ticket);
         self.fail(id, reason, error);
         if queue.is_some() {
