@@ -11,8 +11,8 @@ tests:
       # From minute 30, a and then b are replaced. Each is down for two minutes while the other takes over.
       - {series: 'up{job="walpost", instance="a:9464"}', values: "1x29 0x1 1x70"}
       - {series: 'up{job="walpost", instance="b:9464"}', values: "1x34 0x1 1x65"}
-      - &a {series: 'walpost_relay_info{job="walpost", instance="a:9464", slot="walpost", database="db:5432/shop"}', values: "1x130"}
-      - &b {series: 'walpost_relay_info{job="walpost", instance="b:9464", slot="walpost", database="db:5432/shop"}', values: "1x100"}
+      - &a {series: 'walpost_relay_info{job="walpost", instance="a:9464", relay="shop", slot="walpost", database="db:5432/shop"}', values: "1x130"}
+      - &b {series: 'walpost_relay_info{job="walpost", instance="b:9464", relay="shop", slot="walpost", database="db:5432/shop"}', values: "1x100"}
       - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x29 _x1 0x3 1x66"}
       - {series: 'walpost_leader{job="walpost", instance="b:9464"}', values: "0x30 1x3 _x1 0x65"}
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="standby"}', values: "0x29 _x1 1x3 0x66"}
@@ -156,6 +156,7 @@ tests:
   - name: without a limit, a long outage fires an alert on the size of the WAL
     interval: 1m
     input_series:
+      - {series: 'walpost_relay_info{job="walpost", instance="c:9464", relay="c", slot="walpost", database="db:5432/c"}', values: "1x100"}
       - *a
       - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x100"}
       - {series: 'walpost_slot_retained_wal_bytes{job="walpost", instance="a:9464"}', values: "0+5e8x100"}
@@ -190,16 +191,18 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="WalpostNoLeader", database="db:5432/shop", slot="walpost"}', value: 1}
-          - {labels: '{alertname="WalpostSlotLost", instance="d:9464", shard="1"}', value: 1}
+          - {labels: '{alertname="WalpostSlotLost", database="db:5432/mail", slot="walpost", instance="d:9464", shard="1"}', value: 1}
 
   - name: a relay recovers for ten minutes after a failover, and a new process finds phantoms before its first scrape
     interval: 1m
     input_series:
+      - {series: 'walpost_relay_info{job="walpost", instance="c:9464", relay="c", slot="walpost", database="db:5432/c"}', values: "1x100"}
       - *a
       - *b
       - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x4 0x9 1x85"}
       - {series: 'walpost_leader{job="walpost", instance="b:9464"}', values: "0x100"}
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="recovering"}', values: "0x4 1x9 0x85"}
+      - {series: 'walpost_messages_published_total{job="walpost", instance="a:9464"}', values: "0x4 100+100x9 1000x85"}
       - {series: 'walpost_auto_recoveries_total{job="walpost", instance="a:9464", cause="failover"}', values: "0x14 1x85"}
       - {series: 'walpost_phantom_records_total{job="walpost", instance="c:9464", shard="0"}', values: "_x15 150x85"}
       - {series: 'process_start_time_seconds{job="walpost", instance="c:9464"}', values: "_x15 890x85"}
@@ -214,17 +217,34 @@ tests:
           - {labels: '{alertname="WalpostPhantoms", instance="c:9464"}', value: 1}
       - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 80m, exp_samples: []}
 
-  - name: a recovery never ends
+  - name: a recovery is blocked, and a standby waits for it
     interval: 1m
     input_series:
       - *a
+      - *b
+      - {series: 'walpost_state{job="walpost", instance="a:9464", state="recovering"}', values: "0x9 1x20"}
+      - {series: 'walpost_state{job="walpost", instance="b:9464", state="recovering"}', values: "0x9 1x20"}
+      - {series: 'walpost_messages_published_total{job="walpost", instance="a:9464"}', values: "0+100x9 900x20"}
+      - {series: 'walpost_oldest_unconfirmed_age_seconds{job="walpost", instance="a:9464"}', values: "0x9 0+60x20"}
+    promql_expr_test:
+      - expr: 'count by (alertname, relay) (ALERTS{alertstate="firing", severity="critical"})'
+        eval_time: 14m
+        exp_samples: &stuck [{labels: '{alertname="WalpostRecoveryStuck", relay="shop"}', value: 1}]
+      - {expr: 'count by (alertname, relay) (ALERTS{alertstate="firing", severity="critical"})', eval_time: 25m, exp_samples: *stuck}
+
+  - name: a recovery keeps publishing, but never ends
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_messages_published_total{job="walpost", instance="a:9464"}', values: "0+100x130"}
       - {series: 'walpost_state{job="walpost", instance="a:9464", state="recovering"}', values: "1x130"}
     promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing", severity="critical"}', eval_time: 115m, exp_samples: []}
       - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
         eval_time: 125m
         exp_samples:
           - {labels: '{alertname="WalpostRecovering", instance="a:9464"}', value: 1}
-          - {labels: '{alertname="WalpostRecoveryStuck", instance="a:9464"}', value: 1}
+          - {labels: '{alertname="WalpostRecoveryStuck"}', value: 1}
 
   - name: no relay has ever been scraped
     interval: 1m
@@ -252,7 +272,7 @@ tests:
       - expr: 'count by (alertname, slot) (ALERTS{alertstate="firing"})'
         eval_time: 150m
         exp_samples:
-          - {labels: '{alertname="WalpostDown"}', value: 2}
+          - {labels: '{alertname="WalpostDown", slot="walpost"}', value: 2}
           - {labels: '{alertname="WalpostAbsent", slot="walpost"}', value: 1}
 
   - name: states that need an operator
@@ -275,10 +295,14 @@ tests:
           - {labels: '{alertname="WalpostDecisionNeeded", state="publication_changed"}', value: 1}
       - expr: 'count by (alertname, state) (ALERTS{alertstate="firing"})'
         eval_time: 80m
-        exp_samples: [{labels: '{alertname="WalpostEventsLate", state="recovering"}', value: 2}]
+        exp_samples:
+          - {labels: '{alertname="WalpostEventsLate", state="recovering"}', value: 2}
+          - {labels: '{alertname="WalpostRecoveryStuck", state="recovering"}', value: 1}
       - expr: 'count by (alertname, state) (ALERTS{alertstate="firing"})'
         eval_time: 100m
-        exp_samples: [{labels: '{alertname="WalpostRecovering", state="recovering"}', value: 2}]
+        exp_samples:
+          - {labels: '{alertname="WalpostRecovering", state="recovering"}', value: 2}
+          - {labels: '{alertname="WalpostRecoveryStuck", state="recovering"}', value: 1}
 
   - name: a message that cannot be sent stops one relay, and is parked by another, which then hands over
     interval: 1m
@@ -321,6 +345,11 @@ tests:
   - name: failed events, late events and reconnections, each on a different relay
     interval: 1m
     input_series:
+      - *b
+      - {series: 'walpost_relay_info{job="walpost", instance="c:9464", relay="c", slot="walpost", database="db:5432/c"}', values: "1x100"}
+      - {series: 'walpost_relay_info{job="walpost", instance="d:9464", relay="d", slot="walpost", database="db:5432/d"}', values: "1x100"}
+      - {series: 'walpost_relay_info{job="walpost", instance="e:9464", relay="e", slot="walpost", database="db:5432/e"}', values: "1x100"}
+      - {series: 'walpost_relay_info{job="walpost", instance="f:9464", relay="f", slot="walpost", database="db:5432/f"}', values: "1x100"}
       - *a
       # One message in fifty fails on one relay, and one in a thousand on another.
       - {series: 'walpost_messages_published_total{job="walpost", instance="a:9464"}', values: "0+4900x60"}
@@ -473,6 +502,7 @@ tests:
   - name: certificates have three days left, or 23 hours of 24, were just renewed, or do not exist
     interval: 1m
     input_series:
+      - *b
       - *a
       - {series: 'walpost_certificate_not_before_timestamp_seconds{job="walpost", instance="a:9464", shown_to="kafka"}', values: "-6652800x60"}
       - {series: 'walpost_certificate_not_after_timestamp_seconds{job="walpost", instance="a:9464", shown_to="kafka"}', values: "259200x60"}
@@ -491,3 +521,58 @@ tests:
       - expr: 'count by (alertname, shown_to) (ALERTS{alertstate="firing"})'
         eval_time: 1h
         exp_samples: [{labels: '{alertname="WalpostCertificateEnds", shown_to="kafka"}', value: 1}]
+
+  - name: alerts name the service and keep the labels of its team, although its replicas differ in a label
+    interval: 1m
+    input_series:
+      - {series: 'walpost_relay_info{job="walpost", instance="a:9464", team="red", node="1", relay="shop", slot="shop", database="db:5432/shop"}', values: "1x30"}
+      - {series: 'walpost_relay_info{job="walpost", instance="b:9464", team="red", node="2", relay="shop", slot="shop", database="db:5432/shop"}', values: "1x30"}
+      - {series: 'walpost_leader{job="walpost", instance="a:9464", team="red", node="1"}', values: "1x30"}
+      - {series: 'walpost_leader{job="walpost", instance="b:9464", team="red", node="2"}', values: "0x30"}
+      - {series: 'walpost_state{job="walpost", instance="a:9464", team="red", node="1", state="stalled"}', values: "1x30"}
+      - {series: 'walpost_cleanup_failing{job="walpost", instance="a:9464", team="red", node="1"}', values: "1x30"}
+      - {series: 'walpost_oldest_unconfirmed_age_seconds{job="walpost", instance="a:9464", team="red", node="1"}', values: "0+60x30"}
+    promql_expr_test:
+      - expr: 'count by (alertname, relay, database, team) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="WalpostStalled", relay="shop", database="db:5432/shop", team="red"}', value: 1}
+          - {labels: '{alertname="WalpostCleanupFailing", relay="shop", database="db:5432/shop", team="red"}', value: 1}
+
+  - name: one service is retired, the databases of two are renamed, and a fourth is down
+    interval: 1m
+    input_series:
+      - {series: 'walpost_relay_info{job="walpost", instance="a:9464", team="red", relay="retired", slot="a", database="db:5432/a"}', values: "1x10 stale"}
+      # This relay keeps its address.
+      - {series: 'walpost_relay_info{job="walpost", instance="b:9464", relay="walpost", slot="b", database="db:5432/old_b"}', values: "1x10 stale"}
+      - {series: 'walpost_relay_info{job="walpost", instance="b:9464", relay="walpost", slot="b", database="db:5432/b"}', values: "_x11 1x90"}
+      # This one keeps its name.
+      - {series: 'walpost_relay_info{job="walpost", instance="c:9464", relay="mail", slot="c", database="db:5432/old_c"}', values: "1x10 stale"}
+      - {series: 'walpost_relay_info{job="walpost", instance="d:9464", relay="mail", slot="c", database="db:5432/c"}', values: "_x11 1x90"}
+      - {series: 'walpost_relay_info{job="walpost", instance="e:9464", relay="down", slot="e", database="db:5432/e"}', values: "1x10 stale"}
+      - {series: 'up{job="walpost", instance="e:9464"}', values: "1x10 0x90"}
+    promql_expr_test:
+      - expr: 'count by (alertname, relay, team) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="WalpostAbsent", relay="retired", team="red"}', value: 1}
+          - {labels: '{alertname="WalpostAbsent", relay="down"}', value: 1}
+          - {labels: '{alertname="WalpostDown", relay="down"}', value: 1}
+      - expr: 'count by (alertname, relay) (ALERTS{alertstate="firing"})'
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{alertname="WalpostAbsent", relay="down"}', value: 1}
+          - {labels: '{alertname="WalpostDown", relay="down"}', value: 1}
+
+  - name: the share of punctual events includes the first events of a new topic
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_end_to_end_latency_seconds_count{job="walpost", instance="a:9464", topic="orders"}', values: "0x9 120x20"}
+      - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="a:9464", topic="orders", le="5"}', values: "0x9 120x20"}
+      - {series: 'walpost_end_to_end_latency_seconds_count{job="walpost", instance="a:9464", topic="late"}', values: "_x20 40x10"}
+      - {series: 'walpost_end_to_end_latency_seconds_bucket{job="walpost", instance="a:9464", topic="late", le="5"}', values: "_x20 0x10"}
+    promql_expr_test:
+      - expr: 'round(100 * walpost:punctual_events:ratio1h)'
+        eval_time: 30m
+        exp_samples: [{labels: '{job="walpost", relay="shop", slot="walpost", database="db:5432/shop"}', value: 75}]

@@ -60,7 +60,7 @@ priorityClassName: high
 nodeSelector: {disk: fast}
 tolerations: [{key: dedicated, operator: Exists}]
 affinity: {nodeAffinity: {preferredDuringSchedulingIgnoredDuringExecution: []}}
-podMonitor: {enabled: true, interval: 30s, labels: {release: prometheus}}
+podMonitor: {enabled: true, interval: 30s, labels: {release: prometheus}, podTargetLabels: [team]}
 networkPolicy:
   enabled: true
   from: [{namespaceSelector: {matchLabels: {name: monitoring}}}]
@@ -188,7 +188,9 @@ fn optional_values_appear_in_the_manifests() {
     assert_eq!(manifests["ServiceAccount"]["metadata"]["name"], pod["serviceAccountName"]);
     let job = &manifests["PodMonitor"]["spec"]["podMetricsEndpoints"][0]["relabelings"][0];
     assert_eq!((&job["targetLabel"], &job["replacement"]), (&"job".into(), &"shop/relay-walpost".into()));
-    let rule = &manifests["PrometheusRule"]["spec"]["groups"][0]["rules"][0];
+    assert_eq!(manifests["PodMonitor"]["spec"]["podTargetLabels"][0], "team");
+    let rules = manifests["PrometheusRule"]["spec"]["groups"][0]["rules"].as_array().expect("rules");
+    let rule = rules.iter().find(|rule| rule["alert"] == "WalpostSlotLost").expect("the first alert");
     assert_eq!(rule["annotations"]["runbook_url"], "https://wiki.example/walpost#walpostslotlost");
     let dashboard = fs::read_to_string(repository().join("deploy/grafana/walpost.json")).expect("the dashboard");
     assert_eq!(manifests["Dashboard"]["data"]["walpost.json"], dashboard);

@@ -119,6 +119,8 @@ podMonitor:
   interval: 15s
   # The labels by which your Prometheus selects its monitors.
   labels: {}
+  # The labels of the pods (see podLabels) that Prometheus adds to every metric and alert, such as [team].
+  podTargetLabels: []
   # The tlsConfig of the PodMonitor's endpoint. By default, it is derived from http.tls.
   tlsConfig: {}
 

@@ -13,6 +13,10 @@ spec:
   selector:
     matchLabels:
       {{- include "walpost.selector" . | nindent 6 }}
+  {{- with .Values.podMonitor.podTargetLabels }}
+  podTargetLabels:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
   podMetricsEndpoints:
     - port: http
       path: /metrics

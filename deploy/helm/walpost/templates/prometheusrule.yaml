@@ -3,7 +3,9 @@
 {{- with $url := .Values.prometheusRule.runbookUrl }}
 {{- range $rules.groups }}
 {{- range .rules }}
+{{- if .alert }}
 {{- $_ := set .annotations "runbook_url" (printf "%s#%s" $url (lower .alert)) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}
