@@ -29,14 +29,38 @@ FROM (VALUES inspected_slots) inspected (slot_name, fingerprint) LEFT JOIN walpo
 -- A condition on a row of the outbox. Transaction ages are compared as in `rows_at_risk` of catalog.sql.
 ((age(xmin) > horizon_age OR age(xmin) < -100000000 AND horizon_age IS NOT NULL) IS TRUE)
 
+-- name: is_old
+-- A condition on a row, for a cleanup that keeps rows for kept_seconds.
+(isfinite(row_created_at) AND row_created_at <= now() - interval 'kept_seconds seconds') IS TRUE
+
 -- name: scan
--- For each row in_scope that the horizon may cover: its id and version, whether it is confirmed, whether it is an
--- exception, and its age in seconds. `Cleaner` fills in the placeholders of this file. The result only proposes rows,
--- and `by_version` checks the evidence again.
-SELECT row_id::int8, row_version, is_confirmed, is_exception,
-       CASE WHEN isfinite(row_created_at) THEN extract(epoch FROM now() - row_created_at)::float8 END
+-- For each due row that the horizon may cover: its id and version, whether it is old and confirmed, and whether it is an
+-- exception. `Cleaner` fills in the placeholders of this file. The result only proposes rows, and `by_version` checks
+-- the evidence again.
+SELECT row_id::int8, row_version, is_old AND is_confirmed, is_exception
 FROM outbox_messages
-WHERE is_candidate AND is_covered AND in_scope
+WHERE is_candidate AND is_covered AND is_due
+
+-- name: next_batch
+-- Describes up to $2 rows with an id above $1 that the horizon may cover, with the fields of `Batch`. The result only
+-- proposes a range, and `by_range` checks the evidence.
+SELECT count(*), max(id)::int8, count(*) FILTER (WHERE aged AND confirmed),
+       (min(id) FILTER (WHERE NOT (aged AND confirmed)))::int8, (bool_or(aged) AND bool_or(confirmed)) IS TRUE
+FROM (SELECT row_id, is_old, is_confirmed FROM outbox_messages
+      WHERE is_candidate AND is_covered AND row_id > $1::int8 ORDER BY 1 LIMIT $2::int8) batch (id, aged, confirmed)
+
+-- name: by_range
+-- The ids are above $1, and at most $2.
+clean_rows WHERE row_id > $1::int8 AND row_id <= $2::int8 AND is_candidate
+    AND (is_old AND is_covered AND is_confirmed AND NOT is_exception) IS TRUE AND is_unlocked
+
+-- name: left_in_range
+-- Returns whether `by_range` has left an exception, and whether it has left a row that it should have changed. If no
+-- transaction has ever locked such a row, it must be an exception, which saves reading all parked messages again.
+SELECT bool_or(excepted) IS TRUE, bool_or(ready AND NOT excepted) IS TRUE
+FROM (SELECT is_old AND is_confirmed, CASE WHEN xmax = '0' AND is_old AND is_confirmed THEN true ELSE is_exception END
+      FROM outbox_messages WHERE row_id > $1::int8 AND row_id <= $2::int8 AND is_candidate AND is_covered
+      OFFSET 0) remaining (ready, excepted)
 
 -- name: last_due
 -- The highest id that is due among $2 rows with an id above $1.

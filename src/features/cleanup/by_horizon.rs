@@ -1,17 +1,19 @@
 //! Marks or deletes the rows that the horizon covers.
 //!
-//! A table with an integer id is read in batches by id. Any other table is read once into a cursor, and its rows are
-//! addressed by `ctid`. That happens only for `--include-earlier`, and for rows that an earlier release has published.
+//! A table with an integer id is cleaned in ranges of ids, and no row leaves the server. Any other table is read once
+//! into a cursor, and its rows are addressed by `ctid`. That happens only for `--include-earlier`, and for rows that an
+//! earlier release has published.
 
 use std::time::{Duration, Instant};
 
+use crate::database::rows::scans::BY_INDEX;
 use crate::database::state::interval::integer_id;
 use crate::database::state::receipts::BATCH_ROWS;
 use crate::features::cleanup::cleaner::Cleaner;
 use crate::features::evidence::HorizonEvidence;
 use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::Client;
-use crate::postgres::query::{self, QueryError};
+use crate::postgres::query::{self, Params, QueryError};
 
 /// Identifies a row as one transaction wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,15 +24,16 @@ pub(crate) struct RowVersion {
     pub written_by: String,
 }
 
-/// What a scan has found out about one row.
-#[derive(Clone, Debug)]
-struct ScannedRow {
-    version: RowVersion,
-    /// Whether the checkpoint has passed the row.
-    confirmed: bool,
-    /// Whether the row was parked, skipped or sent as a dead letter. Such a row is confirmed, but not in its topic.
-    parked: bool,
-    age_seconds: Option<f64>,
+/// What a scan has found out about the next rows. A row is *ready* if it is old enough, and the horizon has passed it.
+#[derive(Clone, Copy, Debug)]
+struct Batch {
+    rows: i64,
+    last_id: i64,
+    ready_rows: i64,
+    /// The lowest id of a row that is not ready.
+    first_waiting_id: Option<i64>,
+    /// Whether some row is old enough, and some row is confirmed.
+    has_old_and_confirmed: bool,
 }
 
 /// The progress of one scan of the table.
@@ -55,34 +58,16 @@ impl CleanupScan {
         CleanupScan { at: id, done_to: id, ..CleanupScan::default() }
     }
 
-    /// Advances over `rows`, which are ordered by id, and returns those to mark or delete.
-    fn advance(&mut self, rows: &[ScannedRow], mode: CleanupMode) -> Vec<RowVersion> {
-        let is_due = |row: &ScannedRow| match mode {
-            CleanupMode::Mark | CleanupMode::DELETE_ALL => true,
-            CleanupMode::Delete { older_than } => row.age_seconds.is_some_and(|age| age >= older_than.as_secs_f64()),
-        };
-        let mut ids = Vec::new();
-        let mut due = 0;
-        // The next scan starts at the first unconfirmed row, but not at a parked one, which may stay for days.
-        let mut is_blocked = self.done_to < self.at;
-        for row in rows {
-            due += usize::from(is_due(row));
-            self.has_unsent |= row.parked;
-            let swept = is_due(row) && row.confirmed && !row.parked;
-            if swept {
-                ids.push(row.version.clone());
-            }
-            if !is_blocked {
-                let id = row.version.id;
-                is_blocked = !row.confirmed || !is_due(row);
-                self.done_to = if is_blocked { id.saturating_sub(1) } else { id };
-            }
-            self.at = row.version.id;
+    fn advance(&mut self, batch: &Batch) {
+        // The next scan starts at the first row that is not ready, but not at a parked one, which may stay for days.
+        let is_blocked = self.done_to < self.at;
+        if !is_blocked {
+            self.done_to = batch.first_waiting_id.map_or(batch.last_id, |id| id.saturating_sub(1));
         }
+        self.at = batch.last_id;
         // Ids roughly follow time, so no old row follows a whole batch of young ones, and no confirmed row follows a
         // batch of unconfirmed ones.
-        self.is_over = rows.len() < BATCH_ROWS || due == 0 || rows.iter().all(|row| !row.confirmed);
-        ids
+        self.is_over = batch.rows < BATCH_ROWS as i64 || !batch.has_old_and_confirmed;
     }
 }
 
@@ -128,7 +113,19 @@ impl Cleaner {
                 )
             }
         };
-        self.sql(statement, &[words, &[("is_addressed", &address), ("row_version", version), ("row_id", &id)]].concat())
+        let is_old = self.is_old();
+        let own = [("is_addressed", &*address), ("row_version", version), ("row_id", &id), ("is_old", &is_old)];
+        self.sql(statement, &[words, &own].concat())
+    }
+
+    /// Returns the SQL condition for a row that has reached the age at which it is marked or deleted.
+    fn is_old(&self) -> String {
+        match self.mode {
+            CleanupMode::Mark | CleanupMode::DELETE_ALL => "true".to_owned(),
+            CleanupMode::Delete { older_than } => {
+                self.sql(statement!(cleanup, is_old), &[("kept_seconds", &older_than.as_secs_f64().to_string())])
+            }
+        }
     }
 
     /// Returns a query for the [`RowVersion`] of each row that the horizon covers once it has passed the row.
@@ -147,42 +144,76 @@ impl Cleaner {
             pass.is_over = true;
             return Ok(0);
         }
+        if self.integer_id().is_some() {
+            self.sweep_range(client, evidence, pass).await
+        } else {
+            self.sweep_cursor(client, evidence, pass).await
+        }
+    }
+
+    async fn sweep_range(
+        &self,
+        client: &Client,
+        evidence: &HorizonEvidence,
+        pass: &mut CleanupScan,
+    ) -> Result<u64, QueryError> {
         let table = self.outbox.table.sql();
-        let has_integer_id = self.integer_id().is_some();
         let query = query::read(client, &table);
-        let scan = |scope: &str| {
-            let scope = self.sweep_sql(scope, &[]);
-            self.sweep_sql(statement!(cleanup, scan), &[&[("in_scope", &*scope)][..], &evidence.words()].concat())
-        };
+        let after = pass.at;
+        let next_batch = self.sweep_sql(statement!(cleanup, next_batch), &evidence.words());
+        let (rows, last_id, ready_rows, first_waiting_id, has_old_and_confirmed): (_, Option<i64>, _, _, _) =
+            query.one(&next_batch, &[&after, &(BATCH_ROWS as i64)]).await?;
+        let last_id = last_id.unwrap_or(after);
+        let batch = Batch { rows, last_id, ready_rows, first_waiting_id, has_old_and_confirmed };
+        pass.advance(&batch);
+        let range: Params<'_> = &[&after, &last_id];
+        let mut changed = 0;
+        if batch.ready_rows > 0 {
+            changed = self.change(client, statement!(cleanup, by_range), evidence, range).await?;
+        }
+        if changed < batch.rows.unsigned_abs() {
+            let left_in_range = self.sweep_sql(statement!(cleanup, left_in_range), &evidence.words());
+            let (has_unsent, has_skipped): (bool, bool) = query.one_with(BY_INDEX, &left_in_range, range).await?;
+            pass.has_unsent |= has_unsent;
+            pass.has_skipped |= has_skipped;
+        }
+        Ok(changed)
+    }
+
+    async fn sweep_cursor(
+        &self,
+        client: &Client,
+        evidence: &HorizonEvidence,
+        pass: &mut CleanupScan,
+    ) -> Result<u64, QueryError> {
+        let table = self.outbox.table.sql();
+        let query = query::read(client, &table);
         let cursor = format!("walpost_scan_{}", self.outbox.table.oid);
-        if !has_integer_id && pass.cursor_time.is_none() {
+        if pass.cursor_time.is_none() {
             // An earlier scan may have failed.
             if query.one("SELECT EXISTS (SELECT FROM pg_cursors WHERE name = $1)", &[&cursor]).await? {
                 query.batch(&format!("CLOSE {cursor}")).await?;
             }
             // WITH HOLD keeps no snapshot, so vacuum continues while the batches are processed.
             let started = Instant::now();
-            query.batch(&format!("DECLARE {cursor} NO SCROLL CURSOR WITH HOLD FOR {}", scan("is_due"))).await?;
+            let scan = self.sweep_sql(statement!(cleanup, scan), &evidence.words());
+            query.batch(&format!("DECLARE {cursor} NO SCROLL CURSOR WITH HOLD FOR {scan}")).await?;
             pass.cursor_time = Some(started.elapsed());
         }
-        let select = match has_integer_id {
-            true => scan(&format!("row_id > {} ORDER BY outbox_messages.row_id LIMIT {BATCH_ROWS}", pass.at)),
-            false => format!("FETCH {BATCH_ROWS} FROM {cursor}"),
-        };
-        let rows = query.all(&select, &[]).await?.into_iter();
-        let rows = rows.map(|(id, written_by, confirmed, parked, age_seconds)| ScannedRow {
-            version: RowVersion { id, written_by },
-            confirmed,
-            parked,
-            age_seconds,
-        });
-        let rows: Vec<_> = rows.collect();
-        let due = pass.advance(&rows, self.mode);
-        if !has_integer_id {
-            // The rows are unordered, so the scan cannot end early.
-            pass.is_over = rows.len() < BATCH_ROWS;
-            if pass.is_over {
-                query.batch(&format!("CLOSE {cursor}")).await?;
+        let rows: Vec<(i64, String, bool, bool)> = query.all(&format!("FETCH {BATCH_ROWS} FROM {cursor}"), &[]).await?;
+        // The rows are unordered, so the scan cannot end early.
+        pass.is_over = rows.len() < BATCH_ROWS;
+        if pass.is_over {
+            query.batch(&format!("CLOSE {cursor}")).await?;
+        }
+        let mut due = Vec::new();
+        for (id, written_by, is_ready, is_exception) in rows {
+            pass.has_unsent |= is_exception;
+            if !is_ready {
+                // This keeps the scan from counting as complete.
+                pass.at = i64::MAX;
+            } else if !is_exception {
+                due.push(RowVersion { id, written_by });
             }
         }
         let changed = self.clean_rows(client, evidence, &due).await?;
@@ -201,12 +232,23 @@ impl Cleaner {
             return Ok(0);
         }
         let (ids, versions): (Vec<i64>, Vec<&str>) = rows.iter().map(|row| (row.id, &*row.written_by)).unzip();
+        self.change(client, statement!(cleanup, by_version), evidence, &[&ids, &versions]).await
+    }
+
+    /// Runs a statement that marks or deletes rows in a transaction of its own, and returns their number.
+    async fn change(
+        &self,
+        client: &Client,
+        statement: &str,
+        evidence: &HorizonEvidence,
+        params: Params<'_>,
+    ) -> Result<u64, QueryError> {
         let table = self.outbox.table.sql();
-        let statement = |is_unlocked: &str| {
+        let filled = |is_unlocked: &str| {
             let words = [&evidence.words()[..], &[("is_unlocked", is_unlocked)]].concat();
-            self.sweep_sql(statement!(cleanup, by_version), &words)
+            self.sweep_sql(statement, &words)
         };
-        let (transaction, changed) = self.begin_change(client, statement, &[&ids, &versions]).await?;
+        let (transaction, changed) = self.begin_change(client, filled, params).await?;
         query::to(client, self.mode.verb(), &table).commit(transaction).await?;
         Ok(changed)
     }

@@ -62,6 +62,34 @@ fn marking_by_a_composite_key_reads_only_the_marked_rows_slow() {
 }
 
 #[test]
+fn pruning_a_range_of_ids_keeps_its_young_undated_parked_locked_and_unconfirmed_rows() {
+    let postgres = Postgres::start_major(MAJOR);
+    let table =
+        "create table outbox_messages (id serial primary key, aggregate_id text, payload text, created_at timestamptz)";
+    let outbox = ShortPayloadOutbox::with(&postgres, table);
+    outbox.run("setup");
+    let insert = |key: &str, payload: &str, time: &str| {
+        let values = format!("('{key}', {payload}, {time}), ('due', 'due', '2001-01-01')");
+        outbox.sql.execute(&format!("insert into outbox_messages (aggregate_id, payload, created_at) values {values}"));
+    };
+    insert("young", "'a'", "now()");
+    insert("undated", "'a'", "null");
+    insert("infinite", "'a'", "'-infinity'");
+    insert("parked", "null", "'2001-01-01'");
+    insert("locked", "'a'", "'2001-01-01'");
+    insert("updated", "'a'", "'2001-01-01'");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.sql.execute("update outbox_messages set payload = 'b' where aggregate_id = 'updated'");
+    let locker = postgres.sql(&outbox.sql.value("select current_database()"));
+    locker.execute("begin; select from outbox_messages where aggregate_id = 'locked' for update");
+    assert_eq!(outbox.run("prune --older-than 1d --yes --json").json()["deleted"], 6);
+    let left = outbox.sql.value("select string_agg(aggregate_id, ' ' order by id) from outbox_messages");
+    assert_eq!(left, "young undated infinite parked locked updated");
+}
+
+#[test]
 fn doctor_names_the_index_that_cleanup_lacks_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox =

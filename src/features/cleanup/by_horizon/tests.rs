@@ -1,63 +1,32 @@
-//! Tests of which rows a scan marks or deletes.
+//! Tests of where a scan ends, and where the next one starts.
 
 use super::*;
 
-fn version(id: i64) -> RowVersion {
-    RowVersion { id, written_by: "700".to_owned() }
-}
+const FULL: i64 = BATCH_ROWS as i64;
 
-fn row(id: i64, confirmed: bool, age: f64) -> ScannedRow {
-    ScannedRow { version: version(id), confirmed, parked: false, age_seconds: Some(age) }
-}
-
-#[test]
-fn a_pass_cleans_published_rows_and_restarts_at_the_remaining_rows() {
-    let mut pass = CleanupScan::after(0);
-    let ids =
-        pass.advance(&[row(1, true, 9.0), row(2, true, 8.0), row(4, false, 7.0), row(5, true, 6.0)], CleanupMode::Mark);
-    assert_eq!(ids, [1, 2, 5].map(version));
-    assert_eq!((pass.at, pass.done_to, pass.is_over), (5, 3, true));
+fn ready(rows: i64, last_id: i64) -> Batch {
+    Batch { rows, last_id, ready_rows: rows, first_waiting_id: None, has_old_and_confirmed: true }
 }
 
 #[test]
-fn a_parked_row_is_kept_and_does_not_block_cleanup() {
+fn the_next_pass_starts_at_the_first_row_that_is_not_ready() {
     let mut pass = CleanupScan::after(0);
-    let parked = ScannedRow { parked: true, ..row(1, true, 9.0) };
-    assert_eq!(pass.advance(&[parked, row(2, true, 8.0)], CleanupMode::Mark), [version(2)]);
-    assert_eq!(pass.done_to, 2);
+    pass.advance(&ready(FULL, 6_000));
+    assert_eq!((pass.at, pass.done_to, pass.is_over), (6_000, 6_000, false));
+    pass.advance(&Batch { ready_rows: 1, first_waiting_id: Some(6_004), ..ready(FULL, 12_000) });
+    assert_eq!((pass.at, pass.done_to, pass.is_over), (12_000, 6_003, false));
+    pass.advance(&ready(2, 12_002));
+    assert_eq!((pass.at, pass.done_to, pass.is_over), (12_002, 6_003, true));
 }
 
 #[test]
-fn a_backlog_that_waits_for_kafka_is_not_scanned() {
-    let waiting: Vec<ScannedRow> = (1..=BATCH_ROWS as i64).map(|id| row(id, false, 9.0)).collect();
+fn a_whole_batch_of_young_or_of_unconfirmed_rows_ends_the_pass() {
     let mut pass = CleanupScan::after(0);
-    assert!(pass.advance(&waiting, CleanupMode::Mark).is_empty());
+    pass.advance(&Batch {
+        ready_rows: 0,
+        first_waiting_id: Some(1),
+        has_old_and_confirmed: false,
+        ..ready(FULL, FULL)
+    });
     assert_eq!((pass.is_over, pass.done_to), (true, 0));
-    let mut some = waiting;
-    some[7].confirmed = true;
-    let mut pass = CleanupScan::after(0);
-    assert_eq!(pass.advance(&some, CleanupMode::Mark), [version(8)]);
-    assert!(!pass.is_over);
-}
-
-#[test]
-fn young_rows_are_not_deleted_and_end_the_pass() {
-    let older_than = Duration::from_secs(60);
-    let young: Vec<ScannedRow> = (1..=BATCH_ROWS as i64).map(|id| row(id, true, 59.0)).collect();
-    let mut pass = CleanupScan::after(0);
-    assert!(pass.advance(&young, CleanupMode::Delete { older_than }).is_empty());
-    assert!(pass.is_over);
-    let mut mixed = young;
-    mixed[7].age_seconds = Some(61.0);
-    let mut pass = CleanupScan::after(0);
-    assert_eq!(pass.advance(&mixed, CleanupMode::Delete { older_than }), [version(8)]);
-    assert!(!pass.is_over);
-    let unknown = ScannedRow { age_seconds: None, ..row(1, true, 0.0) };
-    assert!(
-        CleanupScan::after(0).advance(std::slice::from_ref(&unknown), CleanupMode::Delete { older_than }).is_empty()
-    );
-    assert_eq!(
-        CleanupScan::after(0).advance(&[unknown], CleanupMode::Delete { older_than: Duration::ZERO }),
-        [version(1)]
-    );
 }
