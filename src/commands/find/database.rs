@@ -14,7 +14,7 @@ use crate::database::catalog::history::ResumeVerdict;
 use crate::database::catalog::{self, InspectedTable, TableFacts, columns};
 use crate::database::rows::creation_time::{self, Readings, created_at};
 use crate::database::rows::criteria::{CriteriaError, RowCriteria, RowIds};
-use crate::database::rows::scans::ScanKind;
+use crate::database::rows::scans::{self, ScanKind};
 use crate::database::slot_admin::{inspect, refuse};
 use crate::database::state::leader;
 use crate::database::state::notes::{self, Note};
@@ -170,6 +170,8 @@ impl Findings {
             mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
         self.id_is_message_id |= mapping.found(Field::Id).is_none();
         let condition = self.condition(facts, &mapping)?;
+        let narrower = scans::near_message_ids(session, (facts, &mapping), &self.criteria, &condition).await?;
+        let condition = narrower.unwrap_or(condition);
         if self.criteria.has_period() && created_at(facts, &mapping).is_some() {
             self.zone_warning.check(session, facts, &mapping, Readings::Either).await?;
         } else if self.criteria.has_period() {

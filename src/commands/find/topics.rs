@@ -7,6 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use indicatif::ProgressBar;
@@ -18,7 +19,7 @@ use super::{EVENTS_MAX, FindArgs};
 use crate::commands::console::warn;
 use crate::commands::progress::counter;
 use crate::config::Settings;
-use crate::database::rows::criteria::RowIds;
+use crate::database::rows::criteria::{RowIds, period_around};
 use crate::diagnosis::Diagnosis;
 use crate::features::phantoms::topic_pattern;
 use crate::kafka::reading::consumer::ConsumedRecord;
@@ -139,9 +140,11 @@ impl Search<'_> {
             self.found.doubts.insert(doubt.to_owned());
         }
         for wanted in &wanted {
-            let mut doubts = self.find_records(wanted, self.found.criteria.period().end);
+            self.find_near_message_id(wanted);
+            let period = self.found.criteria.period();
+            let mut doubts = self.find_records(wanted, &period);
             if self.found.events.is_empty() && self.found.criteria.until.is_some() {
-                doubts = self.find_records(wanted, i64::MAX);
+                doubts = self.find_records(wanted, &(period.start..i64::MAX));
             }
             self.found.doubts.extend(doubts);
         }
@@ -151,8 +154,20 @@ impl Search<'_> {
         }
     }
 
+    /// Looks among the records from the time that a message id contains, which usually spares reading the whole topic.
+    fn find_near_message_id(&mut self, wanted: &Wanted) {
+        let Wanted::MessageId(id) = wanted else { return };
+        let Some(near) = period_around(id).filter(|_| !self.found.criteria.has_period()) else { return };
+        let searched = self.progress.position();
+        self.find_records(wanted, &(near.start.as_millisecond()..near.end.as_millisecond()));
+        if !self.found.has_message(id) {
+            // The complete search reads these records again, and they must not count twice against its limit.
+            self.progress.set_position(searched);
+        }
+    }
+
     /// Looks for the records of a key or a message id, and returns the reasons why there may be more.
-    fn find_records(&mut self, wanted: &Wanted, until_ms: i64) -> Vec<String> {
+    fn find_records(&mut self, wanted: &Wanted, period: &Range<i64>) -> Vec<String> {
         let is_found = |found: &Findings| matches!(wanted, Wanted::MessageId(id) if found.has_message(id));
         let (Wanted::Key(text) | Wanted::MessageId(text)) = wanted;
         let by_key = matches!(wanted, Wanted::Key(_));
@@ -168,14 +183,13 @@ impl Search<'_> {
             doubts.push("no topic matches route.topic; either none exists, or the ACLs hide them".to_owned());
         }
         let has_rows = !self.found.events.is_empty();
-        let period = self.found.criteria.period().start..until_ms;
         let mut likely = topics.iter().filter(|(topic_use, _)| *topic_use != TopicUse::Unlikely).count() as u64;
         for (topic_use, topic) in &topics {
             if is_found(self.found) {
                 break;
             }
             if *topic_use == TopicUse::Unlikely && !is_distinctive && !self.found.rows_name_topics {
-                if self.found.events.is_empty() && until_ms == i64::MAX {
+                if self.found.events.is_empty() && period.end == i64::MAX {
                     warn("only the outbox's known topics were searched; if the row named another, add --in-topic");
                 }
                 break;

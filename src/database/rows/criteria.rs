@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use super::creation_time::{self, Readings};
 use super::scans::ScanKind;
@@ -19,6 +19,8 @@ use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
 
 const UUID_OID: u32 = 2950;
+/// A row and its record are normally created within this time of their message id.
+const NEAR_ID: SignedDuration = SignedDuration::from_secs(10);
 
 /// A point in time, in ISO 8601 and in milliseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -100,6 +102,16 @@ impl RowCriteria {
         self.since.as_ref().map_or(0, |it| it.ms.max(0))..self.until.as_ref().map_or(i64::MAX, |it| it.ms.max(0))
     }
 
+    /// Adds the period in which the message ids were generated, if they all begin with the time. Their rows can still be
+    /// outside of it.
+    pub(crate) fn near_message_ids(&self) -> Option<RowCriteria> {
+        let periods: Vec<_> = self.message_ids.iter().map(|id| period_around(id)).collect::<Option<_>>()?;
+        let since = periods.iter().map(|period| period.start).min()?;
+        let until = periods.iter().map(|period| period.end).max()?;
+        let bound = |time| Some(TimeBound::at(time, Timestamp::now()));
+        (!self.has_period()).then(|| RowCriteria { since: bound(since), until: bound(until), ..self.clone() })
+    }
+
     /// Returns the SQL condition.
     pub(crate) fn sql(
         &self,
@@ -155,6 +167,21 @@ impl RowCriteria {
     }
 }
 
+/// Returns the period around the time in a UUID of version 7, or `None` for any other id.
+pub(crate) fn period_around(message_id: &str) -> Option<Range<Timestamp>> {
+    let digits = is_uuid(message_id).then(|| message_id.replace('-', ""))?;
+    let (milliseconds, rest) = digits.split_at(12);
+    if !rest.starts_with('7') {
+        return None;
+    }
+    let time = Timestamp::from_millisecond(i64::from_str_radix(milliseconds, 16).ok()?).ok()?;
+    Some(time.checked_sub(NEAR_ID).ok()?..time.checked_add(NEAR_ID).ok()?)
+}
+
+fn is_uuid(text: &str) -> bool {
+    text.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && text.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-')
+}
+
 fn all_of(terms: &[String]) -> String {
     if terms.is_empty() { "true".to_owned() } else { terms.join(" AND ") }
 }
@@ -188,10 +215,6 @@ fn comparison(table: &TableFacts, mapping: &Mapping, field: Field, values: &[Str
     let reader = mapping.found(field)?;
     let column = mapping.column(field).and_then(|index| table.columns.get(index));
     let column = column.filter(|it| reader.alternatives().count() == 1 && (it.not_null || !is_message_id));
-    let is_uuid = |text: &str| {
-        text.split('-').map(str::len).eq([8, 4, 4, 4, 12])
-            && text.bytes().all(|it| it.is_ascii_hexdigit() || it == b'-')
-    };
     let (expression, sql_type, is_valid): (_, _, fn(&str) -> bool) = match column.map(|column| column.value_type_oid) {
         Some(UUID_OID) => (reader.sql()?, "uuid", is_uuid),
         Some(oid) if INTEGERS.contains(&oid) => (reader.sql()?, "int8", |text| text.parse::<i64>().is_ok()),

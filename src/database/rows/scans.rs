@@ -1,6 +1,7 @@
 //! Finds out whether an index serves a command's selection, and otherwise says what is read and which index would help.
 
-use super::criteria::RowCriteria;
+use super::creation_time::Readings;
+use super::criteria::{self, RowCriteria};
 use crate::database::catalog::{RelationKind, TableFacts};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::quote_ident;
@@ -42,6 +43,29 @@ impl ScanKind {
     pub(crate) fn settings(self) -> &'static str {
         if self == ScanKind::ForcedIndex { BY_INDEX } else { "SET LOCAL enable_seqscan = on" }
     }
+}
+
+/// Returns a narrower condition that an index serves, if the rows of all message ids were created at the times in these
+/// ids. It returns `None` if the whole condition is cheap.
+pub(crate) async fn near_message_ids(
+    client: &Client,
+    (table, mapping): (&TableFacts, &Mapping),
+    criteria: &RowCriteria,
+    condition: &str,
+) -> Result<Option<String>, QueryError> {
+    let period = criteria.near_message_ids().and_then(|near| near.period_sql(table, mapping, Readings::Either).ok());
+    let Some(period) = period else { return Ok(None) };
+    if ScanKind::of(client, table, condition).await? != ScanKind::WholeTable {
+        return Ok(None);
+    }
+    let narrower = format!("{condition} AND {period}");
+    let scan = ScanKind::of(client, table, &narrower).await?;
+    if scan == ScanKind::WholeTable {
+        return Ok(None);
+    }
+    let ids = &criteria.message_ids;
+    let found = criteria::found(client, (table, mapping), Field::MessageId, ids, &narrower, scan).await?;
+    Ok((found.len() == ids.len()).then_some(narrower))
 }
 
 fn sequential_cost(line: &str) -> Option<f64> {

@@ -42,6 +42,36 @@ fn each_event_has_its_fate_also_after_cleanup() {
 }
 
 #[test]
+fn a_message_id_with_a_time_is_sought_near_that_time_and_then_everywhere() {
+    let postgres = Postgres::builder(17).conf("autovacuum = off").start();
+    let ring = std::fs::read_to_string(repository().join("sql/001_outbox_table_ring.sql")).unwrap();
+    let outbox = ShortPayloadOutbox::with(&postgres, &ring);
+    let insert = |columns: &str, rows: &str| {
+        let into = format!("outbox_messages (aggregate_type, aggregate_id, event_type, payload{columns})");
+        outbox.sql.execute(&format!("insert into {into} select 'a', 'k', 'e', to_jsonb(repeat('p', 900)){rows}"));
+    };
+    insert(", created_at", ", now() - interval '1 day' from generate_series(1, 16000)");
+    outbox.run("setup --accept-gap");
+    insert("", "");
+    let recent = outbox.sql.value("select message_id from outbox_messages order by id desc limit 1");
+    // This id is from the year 2020.
+    let old = "01700000-0000-7000-8000-000000000000";
+    insert(", message_id", &format!(", '{old}'"));
+    outbox.sql.execute("vacuum analyze outbox_messages");
+    outbox.catch_up();
+
+    let before = outbox.pages_read();
+    assert_eq!(fates(&outbox, &format!("--message-id {recent}")), "published@0");
+    let pages = outbox.pages_read() - before;
+    assert!(pages < 700, "{pages} of 2,000 pages were read");
+    let both = format!("--message-id {old} --message-id {recent}");
+    assert_eq!(fates(&outbox, &both), "published@0 published@1");
+    assert_eq!(fates(&outbox, &format!("--message-id {old}")), "published@1");
+    outbox.sql.execute("delete from outbox_messages where id > 16000");
+    assert_eq!(fates(&outbox, &both), "published@0 published@1");
+}
+
+#[test]
 fn the_id_and_the_event_type_of_a_record_find_its_event_or_the_right_option() {
     let postgres = Postgres::start_major(MAJOR);
     let columns = "message_id uuid not null default gen_random_uuid(), aggregate_type text, event_type text";
