@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::mem::discriminant;
 
 use serde::Deserialize as _;
 use serde_json::value::RawValue;
@@ -17,6 +17,11 @@ use crate::message::outbox::json::for_each_member;
 const DEPTH_MAX: usize = 64;
 /// Bounds the nulls that are added to the objects of arrays, whose number is the product of two lengths.
 const ADDED_NULLS_MAX: usize = 1_000_000;
+/// Comparing the names of this many fields with each other is faster than hashing them.
+const FEW_FIELDS: usize = 16;
+
+/// The name and the value of a field of an object.
+type Member<'a> = (Cow<'a, str>, Value<'a>);
 
 /// The result of expanding a JSON payload.
 pub(super) enum ExpandedPayload<'a> {
@@ -57,20 +62,11 @@ fn parse(json: &str, depth: usize) -> Option<Value<'_>> {
             let depth = depth.checked_sub(1)?;
             let mut raw = Vec::new();
             for_each_member(json.as_bytes(), |name, value| raw.push((name, value))).ok()?;
-            // If two fields have the same name, the first determines the position and the last determines the value.
-            let mut members = Vec::<(Cow<'_, str>, Value<'_>)>::new();
-            let mut positions = HashMap::<_, usize>::new();
+            let mut members = Vec::with_capacity(raw.len());
             for (name, value) in raw {
-                let value = parse(value.get(), depth)?;
-                match positions.entry(name.clone()) {
-                    Entry::Occupied(position) => members[*position.get()].1 = value,
-                    Entry::Vacant(position) => {
-                        position.insert(members.len());
-                        members.push((name, value));
-                    }
-                }
+                members.push((name, parse(value.get(), depth)?));
             }
-            Value::Struct(members)
+            Value::Struct(with_unique_names(members))
         }
         b'[' => {
             let depth = depth.checked_sub(1)?;
@@ -84,6 +80,24 @@ fn parse(json: &str, depth: usize) -> Option<Value<'_>> {
         _ if json.contains(['.', 'e', 'E']) => Value::Double(json.parse().ok()?),
         _ => json.parse().map_or(Value::Json(json), Value::Integer),
     })
+}
+
+/// If two fields have the same name, the first determines the position and the last determines the value.
+fn with_unique_names<'a>(members: Vec<Member<'a>>) -> Vec<Member<'a>> {
+    let is_first = |(index, (name, _)): (usize, &Member<'_>)| members[..index].iter().all(|(other, _)| other != name);
+    if members.len() <= FEW_FIELDS && members.iter().enumerate().all(is_first) {
+        return members;
+    }
+    let mut unique: Vec<Member<'a>> = Vec::with_capacity(members.len());
+    let mut positions = HashMap::with_capacity(members.len());
+    for (name, value) in members {
+        let position = *positions.entry(name.clone()).or_insert(unique.len());
+        match unique.get_mut(position) {
+            Some(member) => member.1 = value,
+            None => unique.push((name, value)),
+        }
+    }
+    unique
 }
 
 /// The error for an array whose elements have no common type.
@@ -129,10 +143,29 @@ fn element_schema(name: Option<&str>, elements: &[Value<'_>], keep_nulls: bool) 
         return schema_of(None, first, keep_nulls)?.ok_or(MixedArrayError);
     }
     // Debezium merges the schemas in the order of a hash set, which differs between runs, so any order is compatible.
-    let schemas = present().rev().filter_map(|element| schema_of(name, element, keep_nulls).transpose());
+    let mut objects = Vec::from_iter(present().rev());
+    // The objects of an array are usually alike, and a repeated schema adds nothing.
+    objects.dedup_by(|one, other| have_same_schema(one, other));
+    let schemas = objects.into_iter().filter_map(|element| schema_of(name, element, keep_nulls).transpose());
     let schemas: Vec<Schema> = schemas.collect::<Result<_, _>>()?;
     let are_equal = schemas.windows(2).all(|pair| pair[0] == pair[1]);
     merge(schemas).map(|schema| Schema { optional: are_equal, ..schema }).ok_or(MixedArrayError)
+}
+
+/// Returns true only if two values certainly have the same schema. This allocates nothing.
+fn have_same_schema(one: &Value<'_>, other: &Value<'_>) -> bool {
+    match (one, other) {
+        (Value::Integer(one), Value::Integer(other)) => i32::try_from(*one).is_ok() == i32::try_from(*other).is_ok(),
+        (Value::Array(one), Value::Array(other)) => {
+            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| have_same_schema(one, other))
+        }
+        (Value::Struct(one), Value::Struct(other)) => {
+            let is_same =
+                |(one, other): (&Member<'_>, &Member<'_>)| one.0 == other.0 && have_same_schema(&one.1, &other.1);
+            one.len() == other.len() && one.iter().zip(other).all(is_same)
+        }
+        _ => discriminant(one) == discriminant(other),
+    }
 }
 
 /// Returns the first schema that has a type, with the fields of all schemas of that type. Debezium does not merge
@@ -169,6 +202,12 @@ fn merge(schemas: Vec<Schema>) -> Option<Schema> {
 fn conform<'a>(value: Value<'a>, schema: &Schema, added_nulls: &mut usize) -> Option<Value<'a>> {
     match (value, &schema.schema_type) {
         (Value::Null, _) => schema.optional.then_some(Value::Null),
+        (Value::Struct(mut members), SchemaType::Struct(fields)) if has_these_fields(&members, fields) => {
+            for ((_, value), (_, schema)) in members.iter_mut().zip(fields) {
+                *value = conform(std::mem::replace(value, Value::Null), schema, added_nulls)?;
+            }
+            Some(Value::Struct(members))
+        }
         (Value::Struct(members), SchemaType::Struct(fields)) => {
             let mut members: HashMap<Cow<'a, str>, Value<'a>> = members.into_iter().collect();
             let field = |(name, schema): &(String, Schema)| match members.remove_entry(name.as_str()) {
@@ -190,4 +229,9 @@ fn conform<'a>(value: Value<'a>, schema: &Schema, added_nulls: &mut usize) -> Op
             schema_of(None, &scalar, false).ok()?.filter(|own| own.schema_type == *wanted).map(|_| scalar)
         }
     }
+}
+
+/// Returns whether an object has exactly the fields of a schema, in the same order.
+fn has_these_fields(members: &[Member<'_>], fields: &[(String, Schema)]) -> bool {
+    members.iter().map(|(name, _)| &**name).eq(fields.iter().map(|(name, _)| name.as_str()))
 }
