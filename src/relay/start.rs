@@ -132,6 +132,8 @@ pub(crate) struct SessionStarter {
     pub(super) scheduled_table: Option<ScheduledTable>,
     /// The time of the last full inspection, if it found another relay streaming.
     standby_since: Option<Instant>,
+    /// The connection on which a standby checks the slot.
+    standby_session: Option<SqlSession>,
 }
 
 /// A warning that is logged only once per process.
@@ -185,6 +187,7 @@ impl SessionStarter {
             has_gaps: false,
             scheduled_table: None,
             standby_since: None,
+            standby_session: None,
             leader_status: None,
             telemetry,
             goal: SessionGoal { until: ends_before, ends_before, closes_at: None },
@@ -236,14 +239,14 @@ impl SessionStarter {
         let kafka_cluster = kafka_cluster.filter(|id| !id.is_empty());
         let reservation = self.reservation.take();
         let joiner = self.joiner.take();
+        self.check_on_kept_connection().await?;
         let control = self.connector.sql(crate::relay::control::APPLICATION_NAME).await;
         if let (Err(error), Some(hook)) = (&control, &mut self.prepare)
             && error.kind() == ErrorKind::NoDatabase
         {
             hook.look(None).await;
         }
-        let control = control?;
-        self.remain_standby(&control).await?;
+        let control = self.remain_standby(control?).await?;
         self.prepare(&control, kafka_cluster).await?;
         if reservation.is_some() {
             wait_until_released(&control, &self.outbox.postgres.slot).await?;

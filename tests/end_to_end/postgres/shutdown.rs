@@ -53,20 +53,24 @@ fn a_smart_shutdown_waits_for_the_application_but_not_for_a_relay_beside_a_backg
         wait_for(seconds(30), "the worker", || outbox.sql.is_true("select count(pid) = 1 from pg_stat_subscription"));
         let relay = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
         relay.wait_streaming();
+        let standby = outbox.walpost("run").spawn();
+        let kept = "select count(*) = 2 from pg_stat_activity \
+                    where application_name = 'walpost control' and backend_start < now() - interval '1 s'";
+        wait_for(seconds(30), "the standby's connection", || outbox.sql.is_true(kept));
         outbox.sql.execute("set application_name = 'shop'");
         postgres.ask_to_stop(ShutdownMode::Smart);
-        (relay, outbox, postgres)
+        (relay, standby, outbox, postgres)
     };
     let cases = [16, MAJOR].map(start);
     // A relay checks for a shutdown every 10 s.
     hold(seconds(12), "the relays stay with the application", || cases.iter().all(|(relay, ..)| relay.is_leader()));
-    let without_application = cases.map(|(relay, outbox, postgres)| {
+    let without_application = cases.map(|(relay, standby, outbox, postgres)| {
         outbox.add("late");
         outbox.wait_published("late");
-        (relay, postgres)
+        ([relay, standby], postgres)
     });
     for (_, postgres) in &without_application {
-        wait_for(seconds(60), "the server to stop", || !postgres.is_running());
+        wait_for(seconds(30), "the server to stop", || !postgres.is_running());
     }
 }
 

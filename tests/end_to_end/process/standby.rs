@@ -17,9 +17,22 @@ fn a_standby_takes_over_from_a_killed_relay_and_from_a_stopped_one() {
     assert_eq!(second.metric("walpost_leader", ""), Some(0.0));
 
     let walsender = postgres.walsender(&fixture.name);
-    // The standby tries again every second.
-    hold(seconds(5), "the first relay keeps the slot", || {
-        postgres.walsender(&fixture.name) == walsender && first.state() == "streaming" && second.state() == "standby"
+    let sql = fixture.sql();
+    // The standby checks the slot every second, on a connection that it keeps.
+    let control_sessions = || {
+        sql.rows(
+            "select pid from pg_stat_activity where datname = current_database() \
+             and application_name = 'walpost control' and backend_start < now() - interval '2 s' order by backend_start",
+        )
+    };
+    wait_for(seconds(20), "the standby's connection", || control_sessions().len() == 2);
+    let kept = control_sessions();
+    sql.execute(&format!("select pg_terminate_backend({})", kept[1][0].as_ref().expect("a pid")));
+    wait_for(seconds(20), "a new connection", || {
+        assert!(postgres.walsender(&fixture.name) == walsender && first.state() == "streaming");
+        assert_eq!(second.state(), "standby", "a lost connection changes no state");
+        let now = control_sessions();
+        now.len() == 2 && now != kept
     });
     assert_eq!(second.published(), 0);
 
