@@ -17,6 +17,7 @@ use tokio_postgres::config::{SslMode, SslNegotiation};
 use crate::config::{self, Secret, SecretSource};
 
 pub(crate) mod address;
+mod client;
 mod connection_string_error;
 pub(crate) mod connect_error;
 pub(crate) mod dial;
@@ -36,12 +37,12 @@ mod token;
 mod transaction;
 
 pub use address::ConnectionStringError;
+pub use client::Client;
 pub use connect_error::ConnectError;
 pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, StatementError, StreamError, kind_of};
 pub use host_list::HostList;
 pub use query::QueryError;
 pub(crate) use remedy::{grants_command, grants_command_for, own_role_sql};
-pub use tokio_postgres::Client;
 pub use tokio_postgres::Error as SqlError;
 pub use transaction::Transaction;
 
@@ -335,7 +336,7 @@ impl SessionHandshake for SqlSessionHandshake<'_> {
             let _ = report.send(closed);
         });
         let session = SqlSession {
-            client,
+            client: client.into(),
             server_version,
             server: entry.server.clone(),
             target: entry.target.clone(),

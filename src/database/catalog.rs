@@ -82,7 +82,7 @@ impl DatabaseIdentity {
 /// Reads the equivalent of `IDENTIFY_SYSTEM` over an SQL connection.
 pub async fn identity(client: &Client) -> Result<DatabaseIdentity, QueryError> {
     let (system_identifier, timeline, flush_lsn, database, database_oid): (_, Option<String>, Option<Lsn>, _, _) =
-        query::read(client, "the system identifier").one(statement!(catalog, identity), &[]).await?;
+        query::read(client, "the system identifier").recurring().one(statement!(catalog, identity), &[]).await?;
     let timeline = timeline.and_then(|hex| u32::from_str_radix(&hex, 16).ok());
     Ok(DatabaseIdentity {
         system_identifier,

@@ -99,10 +99,11 @@ pub(crate) struct ErrorLabelingClient<'c, 'a> {
     operation: &'static str,
     what: &'a str,
     on_checkpoint: bool,
+    is_recurring: bool,
 }
 
 pub(crate) fn to<'c, 'a>(client: &'c Client, operation: &'static str, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
-    ErrorLabelingClient { client, operation, what, on_checkpoint: false }
+    ErrorLabelingClient { client, operation, what, on_checkpoint: false, is_recurring: false }
 }
 
 pub(crate) fn read<'c, 'a>(client: &'c Client, what: &'a str) -> ErrorLabelingClient<'c, 'a> {
@@ -120,6 +121,12 @@ pub(crate) fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> Err
 }
 
 impl<'c> ErrorLabelingClient<'c, '_> {
+    /// Lets the server keep the plan of a query that a relay repeats while it is idle, because planning is most of its
+    /// cost. The query's text must not vary, and its best plan must depend neither on the parameters nor on the outbox.
+    pub(crate) fn recurring(self) -> Self {
+        ErrorLabelingClient { is_recurring: true, ..self }
+    }
+
     /// See [`Transaction::begin`].
     pub(crate) async fn begin(self, first_statements: &str) -> Result<Transaction<'c>, QueryError> {
         Transaction::begin(self.client, first_statements).await.map_err(|source| self.failed(source))
@@ -131,8 +138,19 @@ impl<'c> ErrorLabelingClient<'c, '_> {
 
     /// Returns all rows.
     pub(crate) async fn all<T: FromRow>(self, statement: &str, params: Params<'_>) -> Result<Vec<T>, QueryError> {
-        let rows = self.client.query_typed(statement, &typed(params)).await.map_err(|source| self.failed(source))?;
+        let rows = self.rows(statement, params).await.map_err(|source| self.failed(source))?;
         rows.iter().map(|row| T::from_row(row).map_err(|source| self.unreadable(source))).collect()
+    }
+
+    async fn rows(self, statement: &str, params: Params<'_>) -> Result<Vec<Row>, SqlError> {
+        if self.is_recurring {
+            let (values, types): (Vec<_>, Vec<_>) = typed(params).into_iter().unzip();
+            // The box keeps this future small, which is part of almost every other.
+            if let Some(prepared) = Box::pin(self.client.prepared(statement, &types)).await? {
+                return Box::pin(self.client.query(&prepared, &values)).await;
+            }
+        }
+        self.client.query_typed(statement, &typed(params)).await
     }
 
     /// Returns the first row, if there is one.

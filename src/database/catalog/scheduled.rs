@@ -84,7 +84,8 @@ impl CatalogEntry {
         if outbox_oid == 0 {
             return Ok(None);
         }
-        let found = query::read(client, WHAT).first(&recognizing(statement!(scheduled, find)), &[&outbox_oid]).await?;
+        let statement = recognizing(statement!(scheduled, find));
+        let found = query::read(client, WHAT).recurring().first(&statement, &[&outbox_oid]).await?;
         Ok(found.map(|(oid, outbox_columns, missing_columns)| CatalogEntry {
             oid,
             outbox_oid,

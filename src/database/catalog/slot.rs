@@ -231,7 +231,7 @@ impl fmt::Display for OpenTransaction {
 
 /// Reads the slot. Returns `None` if the cluster has no slot of that name.
 pub async fn facts(client: &Client, name: &str) -> Result<Option<SlotFacts>, QueryError> {
-    query::read(client, "the replication slot").json(statement!(slot, slot), &[&name]).await
+    query::read(client, "the replication slot").recurring().json(statement!(slot, slot), &[&name]).await
 }
 
 /// Returns up to `limit` open transactions from the whole cluster, with the oldest first.

@@ -25,7 +25,7 @@ pub struct SynchronousStandbys {
 
 /// Reads the state of synchronous replication.
 pub(crate) async fn standbys(client: &Client) -> Result<SynchronousStandbys, QueryError> {
-    let server = query::read(client, "the synchronous standbys");
+    let server = query::read(client, "the synchronous standbys").recurring();
     // A relay asks every second, and planning a query on the views takes milliseconds.
     if server.one("SELECT current_setting('synchronous_standby_names') = ''", &[]).await? {
         return Ok(SynchronousStandbys::default());

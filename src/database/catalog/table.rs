@@ -287,12 +287,15 @@ pub async fn count_rows(client: &Client, table: &TableFacts, condition: &str) ->
 
 /// Returns the planner's estimate of a table's rows, or `None` if it has never been analyzed.
 pub async fn estimated_rows(client: &Client, table_oid: u32) -> Result<Option<f64>, QueryError> {
-    query::read(client, "the table's size").one(statement!(catalog, estimated_rows), &[&table_oid]).await
+    query::read(client, "the table's size").recurring().one(statement!(catalog, estimated_rows), &[&table_oid]).await
 }
 
 /// Returns how many rows were inserted and how many were updated, according to the server's statistics.
 pub async fn row_activity(client: &Client, table_oid: u32) -> Result<(i64, i64), QueryError> {
-    query::read(client, "the table's statistics").one(statement!(catalog, row_activity), &[&table_oid]).await
+    query::read(client, "the table's statistics")
+        .recurring()
+        .one(statement!(catalog, row_activity), &[&table_oid])
+        .await
 }
 
 /// The kind of statement whose access to rows is checked.

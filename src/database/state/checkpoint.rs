@@ -185,7 +185,8 @@ impl CheckpointWriter {
         statement: &str,
         params: Params<'_>,
     ) -> Result<(CheckpointOutcome, String), QueryError> {
-        let row: Option<(String, _, _, _, _, _)> = query::checkpoint(client, "write").first(statement, params).await?;
+        let checkpoint = query::checkpoint(client, "write").recurring();
+        let row: Option<(String, _, _, _, _, _)> = checkpoint.first(statement, params).await?;
         let fingerprint = row.as_ref().map(|(now, ..)| now.clone()).unwrap_or_default();
         let outcome = match row {
             Some((_, true, ..)) => CheckpointOutcome::Done,

@@ -24,7 +24,7 @@ pub(crate) struct LeaderReport {
 /// Reads the leader as a JSON object with its `name` and, if it has written one, the fields of its [`LeaderReport`].
 /// Returns `None` if the slot is idle or another program reads it.
 pub(crate) async fn read<T: DeserializeOwned>(client: &Client, slot: &str) -> Result<Option<T>, QueryError> {
-    query::checkpoint(client, "read").json(statement!(leader, read), &[&slot]).await
+    query::checkpoint(client, "read").recurring().json(statement!(leader, read), &[&slot]).await
 }
 
 /// Writes the leader's status, provided that the checkpoint belongs to `holder`.

@@ -119,7 +119,7 @@ impl TableWatch {
         let (oids, numbers, names): (Vec<u32>, Vec<i16>, Vec<&str>) = columns.collect();
         let params: query::Params<'_> = &[&oids, &numbers, &names];
         let found: Option<(String, String)> =
-            query::read(client, "the columns").first(statement!(catalog, replaced_column), params).await?;
+            query::read(client, "the columns").recurring().first(statement!(catalog, replaced_column), params).await?;
         Ok(found.map(|(table, column)| format!("the column {column} of {table} was replaced or renamed")))
     }
 
@@ -130,7 +130,7 @@ impl TableWatch {
             return Ok(true);
         }
         let oids: Vec<u32> = self.tables.iter().map(|table| table.oid).collect();
-        let statistics = query::read(client, "the tables' statistics");
+        let statistics = query::read(client, "the tables' statistics").recurring();
         let now: Option<i64> = statistics.one(statement!(catalog, inserted_rows), &[&oids]).await?;
         let before = std::mem::replace(&mut self.inserted_rows, now);
         Ok(now.is_none() || now != before)
