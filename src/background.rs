@@ -13,6 +13,9 @@ pub(crate) const SIGINT: (SignalKind, &str) = (SignalKind::interrupt(), "SIGINT"
 pub(crate) const SIGTERM: (SignalKind, &str) = (SignalKind::terminate(), "SIGTERM");
 pub(crate) const SIGHUP: (SignalKind, &str) = (SignalKind::hangup(), "SIGHUP");
 
+/// A shard's relay needs as much stack as one on the main thread. Only the used pages take memory.
+const STACK_BYTES: usize = 8 << 20;
+
 /// Runs a task on a new thread with its own runtime. Dropping the receiver does not stop the task.
 pub(crate) fn spawn<F: Future<Output: Send + 'static>>(
     name: &str,
@@ -24,7 +27,7 @@ pub(crate) fn spawn<F: Future<Output: Send + 'static>>(
         let _ = sender.send(runtime.block_on(task()));
         runtime.shutdown_background();
     };
-    thread::Builder::new().name(name.to_owned()).spawn(run).map_err(Failure::thread)?;
+    thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES).spawn(run).map_err(Failure::thread)?;
     Ok(result)
 }
 

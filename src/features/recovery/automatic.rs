@@ -119,14 +119,16 @@ impl From<RecoveryRefusal> for Failure {
 
 /// Tries once to close the gap of each table. Returns whether one was closed, and otherwise fails if one is open.
 pub(crate) async fn close_gaps(outbox: &Outbox, telemetry: &Telemetry) -> Fallible<bool> {
-    let closed = Recovery::connect(outbox, RecoveryKind::Automatic(telemetry)).await?.close_gaps().await?;
+    let recovery = Recovery::connect(outbox, RecoveryKind::Automatic(telemetry)).await?;
+    let closed = Box::pin(recovery.close_gaps()).await?;
     if closed.tables.is_empty() { closed.failure.map_or(Ok(false), Err) } else { Ok(true) }
 }
 
 impl AutomaticRecovery {
     /// Recovers the slot of `outbox`, if `auto_recover` allows that. The future may be dropped at any time.
     pub(crate) async fn recover(&mut self, outbox: &Outbox, telemetry: &Telemetry) -> RecoveryOutcome {
-        self.attempt(outbox, telemetry).await.unwrap_or_else(|error| outcome_of(&error))
+        // The future is large, and each caller would otherwise hold a copy of it on the stack.
+        Box::pin(self.attempt(outbox, telemetry)).await.unwrap_or_else(|error| outcome_of(&error))
     }
 
     /// Resets the stored number of attempts after a temporary failure, which must never need an operator.
