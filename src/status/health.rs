@@ -398,9 +398,9 @@ mod tests {
             "published": null,
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
-            "producers": { "count": null, "direct": null, "throttled": null },
+            "producers": { "count": null, "direct": null, "reason": null, "throttled": null },
             "cleanup_error": null, "warnings": [], "last_recovery": null, "phantoms": null,
-            "leader": null, "database": null, "table": null,
+            "leader": null, "database": null, "database_id": null, "table": null,
             "version": null,
             "recent": null,
         });

@@ -8,7 +8,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode as Code};
 
 use super::component_tests::{CLUSTER, record};
 use super::*;
-use crate::config::Secret;
+use crate::config::{ProducerKind, Secret};
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
 use crate::kafka::properties::{PoolRole, ProducerFailureMode};
@@ -243,7 +243,9 @@ async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_gets_large_batches_and_its_own_producers_until_it_ends() {
-    let mut fixture = Fixture::new();
+    let mut settings = Settings::default();
+    settings.kafka.producer = ProducerKind::Librdkafka;
+    let mut fixture = Fixture::with(settings);
     for (lag, role, requests) in [(60, PoolRole::Backlog, 20..=48), (0, PoolRole::Additional, 1_000..=1_200)] {
         fixture.sink.set_lag(Duration::from_secs(lag));
         fixture.run(9, 120, 100).await;
@@ -283,6 +285,7 @@ async fn the_users_linger_replaces_the_producers_of_a_backlog() {
 #[tokio::test(start_paused = true)]
 async fn a_late_producer_looks_for_new_leaders_and_gets_more_time_until_it_delivers() {
     let mut settings = Settings::default();
+    settings.kafka.producer = ProducerKind::Librdkafka;
     settings.kafka.max_producers = 2;
     let mut fixture = Fixture::with(settings);
     fixture.run(5, 4, 1).await;

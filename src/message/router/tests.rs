@@ -374,7 +374,7 @@ fn headers_may_be_in_base64() {
 #[test]
 fn headers_that_are_not_an_object_are_poison() {
     for (json, said) in [
-        ("[1]", "an array"),
+        ("[1]", "an element is not a name with a value"),
         ("\"x\"", "a string"),
         ("1", "a number"),
         ("-1", "a number"),
