@@ -172,7 +172,9 @@ pub struct DoctorArgs {
 impl DoctorArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
         let vanished = stored_settings::vanished(settings).await;
-        let settings = &stored_settings::complete(settings).await;
+        let completed = stored_settings::complete(settings).await;
+        let missing_tables = stored_settings::missing_tables(settings, &completed);
+        let settings = &completed;
         let width = crossterm::terminal::size().map_or(0, |(columns, _)| usize::from(columns));
         let terminal_width = (std::io::stdout().is_terminal() && !self.all).then_some(width.clamp(80, 120));
         let args = DoctorArgs { terminal_width, ..self.clone() };
@@ -180,7 +182,7 @@ impl DoctorArgs {
         let samples = rows::read(settings).await;
         let further = async {
             let mut results = rows_and_kafka(settings, samples).await;
-            results.checks.splice(..0, vanished);
+            results.checks.splice(..0, vanished.into_iter().chain(missing_tables));
             results
         };
         let passed = run(settings, &args, further, console).await?;

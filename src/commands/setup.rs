@@ -12,10 +12,10 @@ use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState, Set
 use crate::database::catalog::{Inspection, PublicationFacts, TableFacts, TableLookup, columns, neighbors};
 use crate::database::slot_admin::{inspect, refuse, refuse_if, require_free, require_primary};
 use crate::database::state::checkpoint::{self, Checkpoint, LastHolderState, NewCheckpoint, ReplaceableCheckpoint};
-use crate::database::state::interval;
 use crate::database::state::shard_layout::{self, ShardState};
 use crate::database::state::steps::{self, FingerprintUpdate, StepError};
 use crate::database::state::table_list::Watches;
+use crate::database::state::{definition, interval};
 use crate::failure::{Failure, Fallible};
 use crate::features::evidence::mode::CleanupMode;
 use crate::features::predecessor::debezium::take_over::TakeOver;
@@ -224,6 +224,7 @@ impl Setup<'_> {
         if !self.args.print {
             refuse_if(server::server(self.client).await?.without_decoding())?;
         }
+        refuse_if(definition::emptied_columns(self.client, settings).await?)?;
         let scheduled = self.args.plan_scheduled(Some(self.client), &Outbox::declared(settings)).await?;
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, settings).await?;

@@ -175,9 +175,14 @@ impl RecordSettings {
         &self.values
     }
 
+    /// Returns the value that was given for a table, or that it inherits.
+    pub fn given(&self, table: Option<&str>, key: &str) -> Option<&Value> {
+        table.and_then(|table| self.of_table(table)?.get(key)).or_else(|| self.values.get(key))
+    }
+
     /// Returns the value that applies to a table, which may be inherited or a default.
     fn effective(&self, table: Option<&str>, key: &str) -> Option<Value> {
-        let given = table.and_then(|table| self.of_table(table)?.get(key)).or_else(|| self.values.get(key));
+        let given = self.given(table, key);
         let default = || {
             let mut settings = Settings::default();
             apply(&self.values, &mut settings).ok()?;

@@ -3,7 +3,8 @@
 use super::{CheckResult, CheckSeverity};
 use crate::config::Settings;
 use crate::connect;
-use crate::database::state::definition;
+use crate::database::state::{definition, table_list};
+use crate::names::TableName;
 
 const NAME: &str = "settings.stored";
 
@@ -23,6 +24,25 @@ pub(super) async fn vanished(given: &Settings) -> Option<CheckResult> {
     let problem = definition::vanished_settings(&session, given).await.ok()??;
     let severity = if given.record_settings.is_configured { CheckSeverity::Fail } else { CheckSeverity::Warn };
     Some(CheckResult::of(severity, "settings.missing", "`walpost run` refuses to start without them", problem))
+}
+
+/// Reports the tables that only the stored settings name. The other checks see the `completed` settings, and would pass.
+pub(super) fn missing_tables(given: &Settings, completed: &Settings) -> Option<CheckResult> {
+    let names = completed.sections.iter().map(|table| &table.name);
+    // The stored settings keep a pattern even after its tables have left the publication.
+    let is_missing =
+        |name: &&String| TableName::parse(name).is_ok() && given.record_settings.own.of_table(name).is_none();
+    let missing = Vec::from_iter(names.filter(is_missing).cloned());
+    if missing.is_empty() || !given.record_settings.is_configured {
+        return None;
+    }
+    Some(CheckResult::fail(
+        "settings.tables",
+        format!("[tables] lacks {}, which the publication still contains", table_list::some_of(&missing)),
+        "a relay with these settings does not publish those rows",
+        "restore each section, or remove its table from the publication \
+         (docs/guides/several-tables.md#removing-or-recreating-a-table)",
+    ))
 }
 
 pub(super) fn checks(settings: &Settings) -> Vec<CheckResult> {

@@ -34,7 +34,7 @@ use settings::StoredSettings;
 pub(crate) use settings::{changed_settings, complete, store_settings};
 use sweep::FinishedSweep;
 pub(crate) use sweep::{set_swept_to, swept_to};
-pub(crate) use vanished::vanished_settings;
+pub(crate) use vanished::{emptied_columns, vanished_settings};
 
 const WHAT: &str = "walpost.definitions";
 /// The first Postgres version that has the predicate `IS JSON`.

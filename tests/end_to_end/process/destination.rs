@@ -40,6 +40,43 @@ fn a_relay_without_a_former_setting_waits_until_the_default_is_written() {
 }
 
 #[test]
+fn an_empty_setting_does_not_drop_a_column_that_the_previous_relay_read() {
+    let postgres = Postgres::start_major(MAJOR);
+    for (choice, expected) in [("event_type", Some("Placed")), ("NULL", None)] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "event_type text default 'Placed'");
+        outbox.run("setup");
+        outbox.catch_up();
+        // Release 0.7.0 stores the detected column beside the empty setting.
+        outbox.sql.execute(
+            "update walpost.definitions set definition = jsonb_set(definition, '{settings,values,columns.event_type}', '[]')",
+        );
+        outbox.add("1");
+        outbox.configure("columns.event_type = ''");
+        assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("settings.missing").outcome, "fail");
+        let setting = format!("columns.event_type = \"{choice}\"");
+        for command in ["setup", "run --until-caught-up"] {
+            assert!(outbox.refuses(command, 78).contains(&setting), "{command}");
+        }
+        outbox.configure(&setting).catch_up();
+        assert_eq!(outbox.records()[0].header("eventType").as_deref(), expected);
+    }
+}
+
+#[test]
+fn doctor_fails_without_the_section_of_a_published_table() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+    outbox.sql.execute("create table billing (like outbox_messages including all)");
+    outbox.configure("[tables.\"public.billing\"]").run("setup");
+    outbox.catch_up();
+    outbox.configure("").refuses("run --until-caught-up", 78);
+    assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("settings.tables").outcome, "fail");
+    outbox.alter_publications("drop table billing");
+    outbox.catch_up();
+    outbox.run("doctor");
+}
+
+#[test]
 fn a_database_at_other_hosts_publishes_nothing_until_it_is_adopted() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");

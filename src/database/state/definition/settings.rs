@@ -19,7 +19,7 @@ pub(super) struct StoredSettings {
     #[serde(flatten)]
     pub(super) settings: RecordSettings,
     /// Whether a relay has stored them. `setup` stores its settings only until one has.
-    by_relay: bool,
+    pub(super) by_relay: bool,
     /// Whether a backfill has published rows with them, before any relay has stored its own.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     by_backfill: bool,

@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use super::settings::{DefinitionRow, StoredSettings, find};
 use super::{ProgressWhenCheckFailed, WHAT, apply};
-use crate::config::{RecordSettings, Settings, StoredSettingsUse, Table, VanishedSetting};
+use crate::config::{InferredColumn, NO_COLUMN, RecordSettings, Settings, StoredSettingsUse, Table, VanishedSetting};
 use crate::database::catalog::{TableFacts, columns};
 use crate::database::encoding;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
+use crate::names::quote_ident;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::postgres::{Client, ErrorKind};
 
@@ -19,15 +20,13 @@ const SHOWN: usize = 5;
 /// Returns a diagnosis if a relay with these settings would return to a default without being told to.
 pub(crate) async fn vanished_settings(client: &Client, settings: &Settings) -> Result<Option<Diagnosis>, QueryError> {
     // A command takes the settings that it lacks from the stored ones.
-    if settings.record_settings.stored_use == StoredSettingsUse::Follow || !encoding::is_set_up(client).await? {
+    if settings.record_settings.stored_use == StoredSettingsUse::Follow {
         return Ok(None);
     }
-    let outbox_name = settings.postgres.outbox_name();
-    let rows: Vec<DefinitionRow> =
-        match query::read(client, WHAT).all(statement!(definition, all), &[&outbox_name]).await {
-            Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(None),
-            rows => rows?,
-        };
+    let rows = definitions(client, settings).await?;
+    if let Some(problem) = emptied_column(settings, &rows) {
+        return Ok(Some(problem));
+    }
     let with_settings = rows.iter().find_map(|(name, oid, Json(it))| Some((name, *oid, it, it.settings.as_ref()?)));
     let Some((table, oid, definition, stored)) = with_settings else { return Ok(None) };
     // A relay that a topic check has stopped before its first record sets no precedent.
@@ -44,6 +43,52 @@ pub(crate) async fn vanished_settings(client: &Client, settings: &Settings) -> R
         vanished.insert(0, VanishedSetting::table(table, &settings.main.name));
     }
     Ok((!vanished.is_empty()).then(|| diagnosis(stored, &vanished)))
+}
+
+/// Returns a diagnosis if `setup` would forget a column that the relay reads although its setting is empty.
+pub(crate) async fn emptied_columns(client: &Client, settings: &Settings) -> Result<Option<Diagnosis>, QueryError> {
+    Ok(emptied_column(settings, &definitions(client, settings).await?))
+}
+
+async fn definitions(client: &Client, settings: &Settings) -> Result<Vec<DefinitionRow>, QueryError> {
+    if !encoding::is_set_up(client).await? {
+        return Ok(Vec::new());
+    }
+    match query::read(client, WHAT).all(statement!(definition, all), &[&settings.postgres.outbox_name()]).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Vec::new()),
+        rows => rows,
+    }
+}
+
+/// Up to release 0.7.0, a relay detected the column of an empty setting, and stored both. The same setting would now
+/// change the records, so it has to name the column or `NULL`.
+fn emptied_column(settings: &Settings, rows: &[DefinitionRow]) -> Option<Diagnosis> {
+    let stored = rows.iter().find_map(|(.., Json(it))| it.settings.as_ref()).filter(|stored| stored.by_relay)?;
+    let empty = &serde_json::json!([]);
+    for (name, _, Json(definition)) in rows {
+        let section = stored.settings.of_table(name).map(|_| name.as_str());
+        // Other rows can belong to dropped tables, whose definitions no relay updates.
+        if section.is_none() && definition.settings.is_none() {
+            continue;
+        }
+        for (field, detected) in &definition.mapping.fields {
+            let Some(InferredColumn { column, .. }) = detected else { continue };
+            let key = format!("columns.{field}");
+            let was_empty = stored.settings.given(section, &key) == Some(empty);
+            let is_undecided = settings.record_settings.own.given(section, &key).is_none_or(|value| value == empty);
+            if was_empty && is_undecided {
+                return Some(Diagnosis::new(
+                    format!(
+                        "the previous relay read the column {} of {name} although {key} was empty, but an empty \
+                         setting now uses no column, so events would go to other topics or have another form",
+                        quote_ident(column)
+                    ),
+                    format!("set {key} = {column:?} to keep the column, or {key} = {NO_COLUMN:?} to give it up"),
+                ));
+            }
+        }
+    }
+    None
 }
 
 /// If the default table does not exist, the relay reports that instead.
