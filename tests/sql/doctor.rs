@@ -17,7 +17,6 @@ async fn doctor_passes_after_setup_and_reports_later_problems() {
     assert_eq!(
         names(&before),
         [
-            ("rights.checkpoint", CheckSeverity::Fail),
             ("table.exists", CheckSeverity::Fail),
             ("publication.exists", CheckSeverity::Fail),
             ("slot.position", CheckSeverity::Fail)

@@ -10,16 +10,9 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::names::quote_ident;
 use crate::postgres::{ErrorKind, QueryError, grants_command_for};
 
-pub(crate) fn checks(
-    role: &RoleFacts,
-    provider: Provider,
-    replication: &ReplicationResult,
-    schema: &Schema,
-    checkpoint_error: Option<&QueryError>,
-) -> Vec<CheckResult> {
+pub(crate) fn checks(role: &RoleFacts, provider: Provider, replication: &ReplicationResult) -> Vec<CheckResult> {
     let mut checks = vec![replicate(role, provider, replication)];
     checks.extend(read_table(role));
-    checks.push(stored_state(schema, checkpoint_error));
     checks
 }
 
@@ -122,7 +115,7 @@ mod tests {
     }
 
     fn outcome(role: &RoleFacts, name: &str) -> (CheckSeverity, String) {
-        let checks = checks(role, Provider::Owner, &tried(), &Schema::Usable, None);
+        let checks = checks(role, Provider::Owner, &tried());
         let check = checks.into_iter().find(|check| check.name == name).unwrap();
         (check.outcome, format!("{} {}", check.saw, check.remedy))
     }
@@ -145,10 +138,6 @@ mod tests {
     #[test]
     fn table_privileges_are_not_checked_without_a_table() {
         let none = RoleFacts { table_schema_usage: None, table_select: None, ..role() };
-        assert!(
-            checks(&none, Provider::Owner, &tried(), &Schema::Usable, None)
-                .iter()
-                .all(|check| check.name != "rights.table")
-        );
+        assert!(checks(&none, Provider::Owner, &tried()).iter().all(|check| check.name != "rights.table"));
     }
 }

@@ -61,8 +61,12 @@ pub(super) async fn run(
     let mut checks =
         connection::checks(&connector.describe(), session.target(), &link, &inspection.identity, replication);
     checks.extend(server_checks);
-    let Inspection { schema, checkpoint_error, .. } = &inspection;
-    checks.extend(rights::checks(&role, server.provider(), replication, schema, checkpoint_error.as_ref()));
+    checks.extend(rights::checks(&role, server.provider(), replication));
+    // Before the first setup, the check of the slot already names that command.
+    let awaits_setup = inspection.schema == Schema::Missing && inspection.slot.is_none();
+    if !awaits_setup {
+        checks.push(rights::stored_state(&inspection.schema, inspection.checkpoint_error.as_ref()));
+    }
 
     let scope = Scope::of(subject, &table.outbox, &server, &inspection);
     let mapped = inspection.table().map(|facts| columns::mapped_columns(table, facts));
