@@ -87,6 +87,9 @@ fn undecided(mut reason: String, found: &[PreSlotRows], other_slots: &[&str], ha
     let mut remedy = format!(
         "to publish them, stop any other relay of these rows, and run {setup}`walpost backfill --where-unpublished`"
     );
+    if found.iter().any(needs_permission) {
+        remedy += " after `walpost run` has asked for this decision";
+    }
     if found.iter().any(|rows| !rows.has_mark()) {
         remedy += " (without a column that marks the published rows, it sends all of them)";
     }
@@ -174,13 +177,15 @@ async fn note_as_new(client: &Client, outbox: &Outbox, found: &[PreSlotRows]) ->
     notes.commit(transaction).await
 }
 
-/// A backfill reads a table without a mark only after a relay has asked for a decision about it.
+/// A backfill reads a table without a mark only after a relay has asked for a decision about it. Until then, the
+/// settings more probably lack the mark of a polling relay, whose whole history would be published again.
+fn needs_permission(rows: &PreSlotRows) -> bool {
+    !rows.has_mark() && !pre_slot_rows::is_queue(&rows.inspected.table, &rows.inspected.facts)
+}
+
 async fn allow_backfill(client: &Client, found: &[PreSlotRows]) -> Result<(), QueryError> {
-    for rows in found {
-        let (table, facts) = (&rows.inspected.table, &rows.inspected.facts);
-        if !rows.has_mark() && !pre_slot_rows::is_queue(table, facts) {
-            table_list::add_undecided(client, table, facts.oid).await?;
-        }
+    for rows in found.iter().filter(|rows| needs_permission(rows)) {
+        table_list::add_undecided(client, &rows.inspected.table, rows.inspected.facts.oid).await?;
     }
     Ok(())
 }
