@@ -102,6 +102,7 @@ fn a_row_that_a_new_owner_hides_is_recovered_and_pruning_outlasts_the_recovery_s
         let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
         outbox.add("history");
         outbox.set("TABLE", table).run(setup);
+        outbox.run("setup --accept-gap");
         for (owner, published, omitted) in [("pg_monitor", "a", "x"), ("postgres", "b updated", "y")] {
             outbox.add(published);
             let relay = outbox.walpost("run").spawn();

@@ -91,6 +91,8 @@ fn a_run_that_is_stopped_with_rows_unpublished_exits_with_75() {
         assert_eq!(job.wait_exit(seconds(30)), 75, "{}", job.log());
         blocker.execute("rollback");
         outbox.run("teardown --yes");
+        // The row would precede the next slot.
+        outbox.sql.execute("truncate outbox_messages");
     }
 }
 

@@ -133,7 +133,8 @@ fn the_leader_can_change_in_both_directions_during_a_rolling_update() {
     outbox.wait_in_table(UNMARKED, "large");
 
     outbox.use_program(None);
-    let new = outbox.walpost("run");
+    // Only this release stores the age, which is too high to delete a row.
+    let new = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "3650d");
     for (successor, payload) in [(&new, "new"), (&old, "old"), (&new, "last")] {
         let standby = successor.spawn();
         standby.wait_state("standby", seconds(40));
@@ -148,6 +149,7 @@ fn the_leader_can_change_in_both_directions_during_a_rolling_update() {
         outbox.in_table(UNMARKED).is_empty()
     });
     assert_eq!(outbox.published(), "first new old last large");
+    assert_eq!(outbox.sql.number("select count(*) from walpost.definitions where outbox like '.pruning %'"), 1);
 }
 
 #[test]

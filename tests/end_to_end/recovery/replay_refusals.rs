@@ -22,7 +22,7 @@ fn a_key_whose_newer_rows_may_have_been_pruned_is_refused() {
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     // Pruning keeps a row from before the slot.
     outbox.add("placed");
-    outbox.run("setup");
+    outbox.run("setup --accept-gap");
     outbox.add("cancelled");
     insert(&outbox, "('recent', 'new', now() - interval '1 hour')");
     let relay = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "7d").spawn();

@@ -49,14 +49,21 @@ fn setup_print_gives_a_working_migration_and_changes_nothing() {
     kafka.verify(&workload, &expected).assert_exactly_once();
 }
 
-/// Statements end with a semicolon at the end of a line.
+/// Statements end with a semicolon at the end of a line, unless that is inside a dollar-quoted block.
 fn statements(sql: &str) -> Vec<String> {
     let lines = sql
         .lines()
         .filter(|line| !line.trim_start().starts_with("--"))
         .map(|line| line.split(" -- ").next().unwrap_or_default());
     let text: String = lines.map(|line| format!("{}\n", line.trim_end())).collect();
-    text.split_inclusive(";\n").map(str::to_owned).filter(|statement| !statement.trim().is_empty()).collect()
+    let mut statements: Vec<String> = Vec::new();
+    for part in text.split_inclusive(";\n").filter(|part| !part.trim().is_empty()) {
+        match statements.last_mut() {
+            Some(open) if open.matches("$walpost$").count() % 2 == 1 => open.push_str(part),
+            _ => statements.push(part.to_owned()),
+        }
+    }
+    statements
 }
 
 #[test]

@@ -389,7 +389,10 @@ fn add_tables_beside_a_relay_without_them(begins_with_setup: bool, run: &str) {
     fs::write(&shared.settings, first.replace("mark", "keep")).expect("a settings file");
     walpost("setup").succeeds(seconds(30));
     let relay = walpost("run").spawn();
-    shared.insert(1, "payload");
+    // An added table with an older row would wait for a decision.
+    shared.sql.execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('a', 'k', 'e', '1')",
+    );
     shared.wait_arrived([&[1], &[], &[]]);
     shared.sql.wait_horizon();
     fs::write(&shared.settings, settings.replace("mark", "keep")).expect("a settings file");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use kit::*;
 
-use super::history::{Obstacle, Step};
+use super::history::{Obstacle, OrderFact, Step};
 use super::run::Run;
 
 /// How long a transaction is open between two statements, as an ORM's is.
@@ -60,7 +60,12 @@ impl Run<'_> {
     fn changing_transaction(&self) -> Vec<String> {
         let of_key = |key: u32| format!("where {} like '_.{key}'", self.key_column());
         let mut statements = vec![format!("select from # {}", of_key(1))];
-        statements.extend([1, 0].map(|key| format!("update # set payload = payload {}", of_key(key))));
+        // Even an update that is rolled back erases the order within a transaction, as the manual says.
+        if self.loses_slot && matches!(self.history.order, OrderFact::CommitTimestamp) {
+            statements.extend([1, 0].map(|key| format!("select from # {} for update", of_key(key))));
+        } else {
+            statements.extend([1, 0].map(|key| format!("update # set payload = payload {}", of_key(key))));
+        }
         // Postgres also counts the deletions that were rolled back, and a recovery may then ask for an operator.
         if !self.loses_slot {
             statements.push(format!("delete from # {}", of_key(1)));
