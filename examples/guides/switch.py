@@ -160,7 +160,10 @@ def switch(reader: Reader, root: Path) -> None:
             team.follow(steps.pop("1. Create the relay's role"))
             doctor, file = steps.pop("2. Let doctor find the settings")
             check_verdict(team, page, team.follow([Block("sh", doctor.text.strip() + " || [ $? = 1 ]\n"), file]), file)
-            expect("walpost can replace the polling relay", team.follow(steps.pop("3. Compare with the old relay")))
+            team.follow(steps.pop("3. Compare with the old relay"))
+            verdict = team.follow([Block("sh", "walpost doctor || [ $? = 1 ]\n")])
+            expect("walpost can replace the polling relay", verdict)
+            assert re.findall(r"(?m)^fail +(\S+)", verdict) in ([], ["table.backlog"]), verdict
             for title in ["4. Switch to walpost", "Sending an event again"]:
                 team.follow(steps.pop(title))
                 team.wait_for_marks()
