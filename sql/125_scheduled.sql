@@ -3,8 +3,9 @@
 --   INSERT INTO outbox_messages_scheduled (aggregate_type, aggregate_id, event_type, payload, available_at)
 --   VALUES ('order', '4711', 'PaymentExpired', '{}', now() + interval '1 day');
 --
--- `walpost setup --install scheduled` replaces the names of both tables. The statements can run repeatedly, and in a
--- transaction. The table is in the outbox's schema, so that dropping the schema walpost loses no event.
+-- Run this after 017. `walpost setup --install scheduled` does that, and replaces the names of both tables. The
+-- statements can run repeatedly, and in a transaction. The table is in the outbox's schema, so that dropping the schema
+-- walpost loses no event.
 DO $walpost_scheduled$
 DECLARE
     source  pg_class;
@@ -90,8 +91,8 @@ $walpost_scheduled$;
 -- outbox's column for the creation time. overdue_seconds belongs to the oldest due row that remains, and is NULL if there
 -- is none. Call the function in a transaction of its own.
 --
--- released omits rejected rows, so it does not show whether more rows are ready. For that purpose, the function sets
--- walpost.batch_was_full until the end of the transaction.
+-- released omits rejected rows, so it does not show whether more rows are ready. See walpost.release_batch()
+-- for that.
 CREATE OR REPLACE FUNCTION walpost.release_scheduled(
     outbox              regclass,
     created_at          name DEFAULT 'created_at',
@@ -109,7 +110,6 @@ SET enable_bitmapscan = off
 SET jit = off
 AS $walpost_release$
 DECLARE
-    batch_size CONSTANT integer := 1000;
     scheduled CONSTANT regclass := (
         SELECT format('%s.%I', relnamespace::regnamespace, relname || '_scheduled') FROM pg_class WHERE oid = outbox);
 
@@ -146,13 +146,10 @@ DECLARE
         AND (available_at <= now()) IS TRUE
         $sql$, scheduled);
 
-    -- The pause is as long as the row is overdue, so it doubles without a counter. $2 the error message.
-    reject_row CONSTANT text := format($sql$
-        UPDATE %s
-        SET release_error = $2,
-            release_retry_at = now() + greatest(interval '5 s', now() - greatest(available_at, now() - interval '5 min'))
-        WHERE %s
-        $sql$, scheduled, is_still_due);
+    -- $2 the error message.
+    reject_row CONSTANT text := format(
+        'UPDATE %s SET release_error = $2, release_retry_at = walpost.release_retry_time(available_at) WHERE %s',
+        scheduled, is_still_due);
 
     has_ready_row     boolean;
     move_rows         text;
@@ -160,13 +157,6 @@ DECLARE
     source_values     text;
     only_in_scheduled name;
     only_in_outbox    name;
-
-    batch        tid[];
-    attempt      tid[];
-    attempt_size integer := batch_size;
-    finished     integer := 0;
-    moved        integer;
-    unrecorded   integer := 0;
 BEGIN
     released := 0;
     EXECUTE measure_delay INTO overdue_seconds;
@@ -190,32 +180,7 @@ BEGIN
     WITH scheduled_columns AS (
         SELECT attname FROM pg_attribute WHERE attrelid = scheduled AND attnum > 0 AND NOT attisdropped
     ), outbox_columns AS (
-        SELECT a.attname,
-               a.attidentity <> '' OR a.attgenerated <> '' AS is_generated,
-               coalesce(nullif(t.typbasetype, 0), t.oid)::regtype AS base_type,
-               pg_get_expr(d.adbin, d.adrelid) AS default_value,
-               a.attnum = ANY (p.partattrs) AS is_partition_key
-        FROM pg_attribute a
-        JOIN pg_type t ON t.oid = a.atttypid
-        LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
-        LEFT JOIN pg_partitioned_table p ON p.partrelid = a.attrelid
-        WHERE a.attrelid = outbox AND a.attnum > 0 AND NOT a.attisdropped
-    ), shared_columns AS (
-        -- Recovery, pruning and partitions expect sequence ids, transaction ids and the creation time to describe the
-        -- insert into the outbox. A column without a source gets its default.
-        SELECT attname, CASE
-            WHEN is_generated THEN NULL
-            WHEN is_number AND default_value ~ '(nextval|pg_sequence_last_value|pg_current_xact_id|txid_current)[(]'
-                THEN NULL
-            WHEN default_value = 'clock_timestamp()' THEN NULL
-            WHEN attname = created_at AND is_time THEN 'now()'
-            WHEN attname = created_at AND default_value IS NOT NULL THEN NULL
-            WHEN is_partition_key AND is_time AND default_value IS NOT NULL THEN NULL
-            ELSE quote_ident(attname)
-        END AS source
-        FROM outbox_columns JOIN scheduled_columns USING (attname),
-        LATERAL (SELECT base_type = ANY ('{int2, int4, int8, numeric, xid8}'::regtype[]) AS is_number,
-                        base_type = ANY ('{date, timestamp, timestamptz}'::regtype[]) AS is_time) kind
+        SELECT * FROM walpost.released_columns(outbox, created_at)
     )
     SELECT string_agg(quote_ident(attname), ', ' ORDER BY attname),
            string_agg(source, ', ' ORDER BY attname),
@@ -224,7 +189,7 @@ BEGIN
               AND attname NOT IN ('available_at', 'release_order', 'release_error', 'release_retry_at')),
            (SELECT min(attname) FROM outbox_columns WHERE attname NOT IN (SELECT attname FROM scheduled_columns))
     INTO target_columns, source_values, only_in_scheduled, only_in_outbox
-    FROM shared_columns WHERE source IS NOT NULL;
+    FROM outbox_columns JOIN scheduled_columns USING (attname) WHERE source IS NOT NULL;
 
     -- A column may have been renamed in one table, and its values would then be lost.
     IF only_in_scheduled IS NOT NULL AND only_in_outbox IS NOT NULL THEN
@@ -238,47 +203,7 @@ BEGIN
         INSERT INTO %s (%s) SELECT %s FROM due ORDER BY due.available_at, due.release_order
         $sql$, scheduled, is_still_due, outbox, target_columns, source_values);
 
-    -- A deferred constraint would fail at the commit, where one row would stop all others.
-    SET CONSTRAINTS ALL IMMEDIATE;
-
-    -- The first attempt moves the whole batch. After a failure, the attempts begin with one row and double in size,
-    -- which finds the rejected rows with few subtransactions.
-    LOOP
-        BEGIN
-            -- Locking a row outside the subtransaction that deletes it would create a multixact.
-            IF batch IS NULL THEN
-                EXECUTE lock_batch INTO batch USING batch_size;
-            END IF;
-            attempt := batch[finished + 1 : finished + attempt_size];
-            EXIT WHEN cardinality(attempt) = 0;
-            EXECUTE move_rows USING attempt;
-            GET DIAGNOSTICS moved = ROW_COUNT;
-            released := released + moved;
-            finished := finished + cardinality(attempt);
-            attempt_size := attempt_size * 2;
-        EXCEPTION
-            -- These classes of errors do not depend on the row. They include missing privileges and lock timeouts.
-            WHEN syntax_error_or_access_rule_violation OR object_not_in_prerequisite_state OR transaction_rollback
-                OR invalid_transaction_state OR insufficient_resources OR system_error OR internal_error THEN
-                RAISE;
-            WHEN OTHERS OR assert_failure THEN
-                IF batch IS NULL THEN
-                    RAISE;
-                END IF;
-                attempt_size := 1;
-                CONTINUE WHEN cardinality(attempt) > 1;
-                finished := finished + 1;
-                BEGIN
-                    EXECUTE reject_row USING attempt, SQLERRM;
-                EXCEPTION WHEN integrity_constraint_violation OR data_exception OR plpgsql_error THEN
-                    -- A NOT VALID constraint or a trigger on both tables also rejects the update. The next call tries
-                    -- the row again.
-                    unrecorded := unrecorded + 1;
-                END;
-        END;
-    END LOOP;
-
-    PERFORM set_config('walpost.batch_was_full', (finished = batch_size AND unrecorded < finished)::text, true);
+    released := walpost.release_batch(lock_batch, move_rows, reject_row);
     EXECUTE measure_delay INTO overdue_seconds;
 END
 $walpost_release$;

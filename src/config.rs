@@ -223,6 +223,8 @@ pub struct Columns {
     pub headers: Vec<String>,
     pub created_at: Vec<String>,
     pub available_at: Vec<String>,
+    /// The zone of a due time that has none, by its IANA name.
+    pub time_zone: Option<String>,
     pub schema_id: Vec<String>,
     pub partition: Vec<String>,
     /// The published mark, which is a column or a condition such as `status = 'SENT'`.

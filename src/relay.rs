@@ -17,11 +17,11 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::Outbox;
-use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::state::shard_layout::ShardLayout;
 use crate::diagnosis::{Diagnosis, ErrorChainText};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::recovery::automatic::AutomaticRecovery;
+use crate::features::scheduled::DueEvents;
 use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::postgres::Connector;
@@ -79,8 +79,8 @@ pub struct RunOptions {
 pub enum RunOutcome {
     /// The relay was asked to stop. With `until_caught_up`, it had not caught up yet.
     Stopped,
-    /// If the outbox has a scheduled table, its due rows are left to the caller.
-    CaughtUp(Option<ScheduledTable>),
+    /// The events that are due, but have not been released, are left to the caller.
+    CaughtUp(Option<Box<DueEvents>>),
     /// The outbox is sharded, and this relay's slot does not belong to any shard.
     Divided(ShardLayout),
     /// A new shard layout has taken over, and this relay's slot was dropped.
@@ -228,7 +228,7 @@ impl Relay {
         match self.starter.table_problem.take() {
             Some((State::PublicationChanged, why)) => Err(gave_up(FailureKind::Decision, why)),
             Some((_, why)) => Err(gave_up(FailureKind::Configuration, why)),
-            None => Ok(ControlFlow::Break(RunOutcome::CaughtUp(self.starter.scheduled_table.take()))),
+            None => Ok(ControlFlow::Break(RunOutcome::CaughtUp(self.starter.due_events.take()))),
         }
     }
 

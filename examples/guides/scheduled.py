@@ -23,6 +23,11 @@ echo implode(' ', array_map('json_encode', [
 ]));
 """
 
+REMINDER = r"""
+(require 'bootstrap/app.php')->make(Illuminate\Contracts\Console\Kernel::class)->bootstrap();
+App\Reminder::sendTomorrow(105);
+"""
+
 DJANGO = """
 from datetime import timedelta
 from django.utils.timezone import now
@@ -56,3 +61,17 @@ def schedule_events(reader: Reader, framework: str) -> None:
     wait_for("the advanced event in Kafka", lambda: '{"id": 104}' in reader.records())
     waiting = psql(url, "SELECT aggregate_id FROM outbox_messages_scheduled ORDER BY available_at").split()
     assert waiting == ["101", "102"], f"these events still wait: {waiting}"
+
+
+def delay_event(reader: Reader, code: list[Block]) -> None:
+    """Gives the outbox of the Laravel guide a due column, and delays an event with the guide's code."""
+    url = reader.environment["OWNER_URL"]
+    psql(url, "ALTER TABLE outbox_messages ADD available_at timestamptz")
+    reader.environment |= {"WALPOST_DATABASE_URL": url, "WALPOST_COLUMNS_AVAILABLE_AT": "available_at"}
+    catch_up = Block("sh", "walpost run --until-caught-up\n")
+    write = Block("sh", shlex.join(["php", "-r", REMINDER]) + "\n")
+    reader.follow([*code, Block("sh", "walpost setup\n"), write, catch_up], is_localized=True)
+    assert '{"id": 105}' not in reader.records(), "the reminder was published a day early"
+    psql(url, "UPDATE outbox_messages SET available_at = now() WHERE aggregate_id = '105'")
+    reader.follow([catch_up], is_localized=True)
+    expect('{"id": 105}', reader.records())

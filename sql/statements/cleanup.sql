@@ -131,6 +131,7 @@ SELECT 'all', count(*) FROM outbox_messages WHERE is_candidate AND is_due
 UNION ALL
 SELECT CASE WHEN is_parked THEN 'parked'
             WHEN is_withheld THEN 'unsent'
+            WHEN is_waiting THEN 'waiting'
             WHEN NOT (is_passed) THEN 'filtered'
             WHEN NOT is_confirmed THEN 'unconfirmed'
             ELSE 'unknown' END,

@@ -7,6 +7,7 @@ SELECT facts::text, row_values FROM (
                'id', row_id::text, 'is_marked', row_mark IS NOT NULL, 'is_passed', (row_passes) IS TRUE,
                'is_before_slot', (row_before_slot) IS TRUE, 'is_before_interval', (row_before_interval) IS TRUE,
                'is_before_settings', (row_before_settings) IS NOT FALSE,
+               'waiting', row_entry,
                'is_confirmed', row_confirmed, 'is_discarded', (row_discarded) IS TRUE, 'is_withheld', (row_withheld) IS TRUE) AS facts,
            ARRAY[column_values] AS row_values, row_number() OVER (ORDER BY ordering) AS place
     FROM outbox_messages WHERE is_selected ORDER BY 3 DESC LIMIT $1::int8) newest

@@ -22,10 +22,10 @@ SELECT EXISTS (SELECT FROM (newest_rows) newest WHERE is_marked), pg_snapshot_xm
 SELECT pg_snapshot_xmax(pg_current_snapshot())::text
 
 -- name: unmarked
--- Counts the unmarked rows by the facts that a polling relay may consider. The placeholders are row_due, has_failed,
+-- Counts the unmarked rows by the facts that a polling relay may consider. The placeholders are has_failed,
 -- row_status, outbox_messages and is_unmarked.
-SELECT row_due::text, (has_failed) IS TRUE, row_status::text, count(*) FROM outbox_messages WHERE is_unmarked
-GROUP BY 1, 2, 3 ORDER BY 4 DESC LIMIT 100000
+SELECT (has_failed) IS TRUE, row_status::text, count(*) FROM outbox_messages WHERE is_unmarked
+GROUP BY 1, 2 ORDER BY 3 DESC LIMIT 100000
 
 -- name: may_mark
 -- Returns whether this role may update all of some columns. $1 the table's oid, $2 the columns.

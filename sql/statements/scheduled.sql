@@ -36,27 +36,31 @@ SELECT (to_regclass($1::text) IS NOT NULL OR to_regtype($1::text) IS NOT NULL)
    AND NOT EXISTS (SELECT FROM pg_class scheduled WHERE oid = to_regclass($1::text) AND is_scheduled)
 
 -- name: grants
--- Lets the role relay release scheduled events, if the table exists. The outbox need not own the sequence of a default.
+-- Lets the role relay release scheduled events, if the table exists.
 DECLARE sequence regclass;
 BEGIN
     IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(scheduled_text) AND attname = 'release_retry_at') THEN
         RETURN;
     END IF;
     GRANT SELECT, UPDATE, DELETE ON TABLE outbox_messages_scheduled TO relay;
-    GRANT INSERT ON TABLE outbox_messages TO relay;
     IF NOT has_function_privilege(relay_text, to_regprocedure('walpost.release_scheduled(regclass, name)'), 'EXECUTE') THEN
         GRANT EXECUTE ON FUNCTION walpost.release_scheduled(regclass, name) TO relay;
     END IF;
-    FOR sequence IN
-        SELECT seqrelid FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid
-        WHERE refclassid = 'pg_class'::regclass AND refobjid = outbox_text::regclass
-        UNION
-        SELECT seqrelid FROM pg_sequence JOIN pg_depend ON refclassid = 'pg_class'::regclass AND refobjid = seqrelid
-        WHERE classid = 'pg_attrdef'::regclass AND objid IN (SELECT oid FROM pg_attrdef WHERE adrelid = outbox_text::regclass)
-    LOOP
-        EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO ' || quote_ident(relay_text);
-    END LOOP;
+    insert_grants
 END
+
+-- name: insert_grants
+-- Lets the role relay insert into the outbox, which need not own the sequence of a default.
+GRANT INSERT ON TABLE outbox_messages TO relay;
+FOR sequence IN
+    SELECT seqrelid FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid
+    WHERE refclassid = 'pg_class'::regclass AND refobjid = outbox_text::regclass
+    UNION
+    SELECT seqrelid FROM pg_sequence JOIN pg_depend ON refclassid = 'pg_class'::regclass AND refobjid = seqrelid
+    WHERE classid = 'pg_attrdef'::regclass AND objid IN (SELECT oid FROM pg_attrdef WHERE adrelid = outbox_text::regclass)
+LOOP
+    EXECUTE 'GRANT USAGE ON SEQUENCE ' || sequence::text || ' TO ' || quote_ident(relay_text);
+END LOOP;
 
 -- name: release
 -- $1 the outbox's oid, $2 its creation column, $3 a slot or NULL. Postgres evaluates the condition first, so nothing is

@@ -62,9 +62,6 @@ pub async fn run(
         kafka.checks.retain(|check| !placement::is_superseded(check, &existing));
         kafka.checks.extend(existing);
     }
-    if kafka.checks.iter().any(|check| check.name == rows::SCHEDULE) {
-        postgres.checks.retain(|check| check.name != rows::SCHEDULE || check.outcome != CheckSeverity::Ok);
-    }
     first_start::add_to(&mut postgres.checks, settings, kafka.kafka_cluster_id.as_deref()).await;
     let cluster = kafka::same_cluster(&settings.postgres.slot, &postgres, &kafka);
     let checks = [

@@ -131,8 +131,8 @@ impl HandBackArgs {
             cleaner.restrict(&mut evidence, &is_unmarked);
         }
         let (cleaner, evidence) = (&cleaner, &evidence);
-        // Unconfirmed rows are about to be published.
-        let rows = DueRowCounts { unconfirmed: 0, ..cleaner.count(session, evidence).await? };
+        // Unconfirmed rows are about to be published, and waiting ones belong to the polling relay.
+        let rows = DueRowCounts { unconfirmed: 0, waiting: 0, ..cleaner.count(session, evidence).await? };
         if let count @ 1.. = rows.without_evidence() {
             write!(
                 console,

@@ -136,7 +136,6 @@ impl RecoveryCommand {
             return Ok(());
         }
         if self.kind.is_backfill() {
-            polling_relay::require_moved_schedule(&session, outbox).await?;
             self.warn_about_polling_relay(&session, outbox).await;
         }
         drop(session);

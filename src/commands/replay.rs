@@ -189,9 +189,6 @@ fn print_result(
     let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside + deleted;
     writeln!(out, "{} published, {left_out} skipped", counted(tally.rows, "row"))?;
     print_left_out(skipped, tally, *deleted, out)?;
-    if tally.early > 0 {
-        writeln!(out, "warning: {} published although available_at lies in the future", counted(tally.early, "row"))?;
-    }
     Ok(())
 }
 

@@ -38,6 +38,7 @@ mod scheduled;
 mod slot;
 mod tables;
 mod upgrade;
+mod waiting_rows;
 
 use gap::GapDecision;
 pub use install::OptionalObject;
@@ -205,7 +206,6 @@ impl SetupArgs {
             plan.notes.push(format!("the rows of {} have no key, so their records are not ordered", facts.sql()));
         }
         plan.notes.extend(columns::warnings(table, facts).iter().map(ToString::to_string));
-        plan.notes.extend(columns::unchecked_schedule(table, facts).map(|warning| warning.to_string()));
         plan.notes.extend(Mapping::unused_columns(&facts.relation(), table));
         Ok(plan)
     }
@@ -229,6 +229,7 @@ impl Setup<'_> {
         // A table that appears from now on is new.
         let watches = Watches::read(self.client, settings).await?;
         let outbox = &self.find_tables(settings).await?;
+        self.check_due_columns(outbox).await?;
         self.accept_added_tables(outbox).await?;
         self.print_stored_settings(outbox)?;
         self.close_tables(outbox).await?;
@@ -239,6 +240,7 @@ impl Setup<'_> {
         }
         self.abandon_take_over(outbox).await?;
         self.install(outbox).await?;
+        self.prepare_waiting_rows(outbox).await?;
         self.apply_scheduled(outbox, &scheduled).await?;
         if self.args.failover {
             self.enable_failover(outbox).await?;

@@ -7,13 +7,12 @@ use std::time::Duration;
 use crate::commands::{Console, default_slot};
 use crate::config::{AutoRecover, Outbox, Settings};
 use crate::connect;
-use crate::database::catalog::scheduled::{self, ScheduledTable};
-use crate::database::catalog::{checkpoint, slot};
+use crate::database::catalog::{self, checkpoint, slot};
 use crate::database::state::definition;
 use crate::database::state::other_outboxes::Intent;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::features::evidence::outbox;
+use crate::features::scheduled::DueEvents;
 use crate::features::shards;
 use crate::status::client::{RequestError, TIMEOUT, request_status};
 use crate::status::{
@@ -222,14 +221,12 @@ async fn count_parked(settings: &Settings) -> Option<u64> {
     shards::count_parked(&session, &Outbox::declared(settings)).await.ok().filter(|messages| *messages > 0)
 }
 
-/// Returns `None` if the outbox has no table of scheduled events, or if Postgres is unavailable.
+/// Returns `None` if the outbox has no place for waiting events, or if Postgres is unavailable.
 async fn count_scheduled(settings: &Settings) -> Option<ScheduledStatus> {
     let (_, session) = connect::postgres(settings, "walpost status").await.ok()?;
     let outbox = definition::apply(&session, settings).await.ok()?;
-    let table = outbox.tables().into_iter().find(scheduled::is_supported)?;
-    let oid = outbox::find_table(&session, &table).await.ok()?.oid;
-    let waiting = ScheduledTable::find(&session, &outbox, oid).await.ok()??.waiting_rows(&session).await.ok()?;
-    Some(waiting.into())
+    let recorded = catalog::recorded_table(&session, &outbox).await.ok()?;
+    DueEvents::find(&session, &outbox, &recorded).await.ok()??.count(&session).await.ok()
 }
 
 #[cfg(test)]

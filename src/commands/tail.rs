@@ -1,7 +1,6 @@
 //! `walpost tail` prints the records that a relay with the same settings would publish for new rows. It publishes
 //! nothing, and reads from a temporary slot that the server drops when the connection closes.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
@@ -126,7 +125,7 @@ impl TailArgs {
             place: None,
             confirmed: Lsn::INVALID,
             shown: 0,
-            scheduled: None,
+            scheduled: 0,
             waiting: None,
             unidentified: None,
             comparison: if self.compare {
@@ -212,8 +211,8 @@ struct TailSession {
     /// Every row before this position has been shown.
     confirmed: Lsn,
     shown: u64,
-    /// The column that schedules rows, and the number of rows that were not yet due.
-    scheduled: Option<(Arc<str>, u64)>,
+    /// The number of rows that were not due yet.
+    scheduled: u64,
     /// A line that did not fit into the printer's queue.
     waiting: Option<String>,
     /// The next row, with the OID of a relation that must be looked up first.
@@ -323,10 +322,12 @@ impl TailSession {
         place.ordinal += 1;
         if let Some(view) = view.map_err(|problem| Failure::diagnosed(FailureKind::Configuration, problem))? {
             self.shown += 1;
-            self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
-            self.records.iter_mut().for_each(|records| records.add(&view));
-            if let Some(column) = &view.scheduled_by {
-                self.scheduled.get_or_insert_with(|| (column.clone(), 0)).1 += 1;
+            // Neither relay publishes such a row yet.
+            if view.is_scheduled {
+                self.scheduled += 1;
+            } else {
+                self.comparison.iter_mut().for_each(|comparison| comparison.add(&view));
+                self.records.iter_mut().for_each(|records| records.add(&view));
             }
             let line = || if args.json { view.json() } else { view.line(self.previewer.token_header()) };
             self.waiting = (!args.compare).then(line);
@@ -354,18 +355,11 @@ impl TailSession {
         if args.compare && args.json {
             let mut json = marks.as_ref().map_or_else(|| json!({}), |marks| json!(marks));
             records.iter().for_each(|records| json["records"] = json!(records));
-            json["scheduled"] = json!(self.scheduled.as_ref().map_or(0, |(_, rows)| *rows));
+            json["scheduled"] = json!(self.scheduled);
             self.printer.print_all(format!("{json}\n")).await;
         } else if args.compare {
-            let scheduled = self.scheduled.iter().map(|(column, rows)| {
-                format!(
-                    "{column} lies in the future for {}. The old relay waits for that time, but walpost would publish \
-                     at once. Write them to the table that `walpost setup --install scheduled` creates.\n",
-                    counted(*rows, "message")
-                )
-            });
             let reports = marks.iter().map(|it| it.text()).chain(records.iter().map(|it| it.text()));
-            self.printer.print_all(reports.chain(scheduled).collect()).await;
+            self.printer.print_all(reports.collect()).await;
         }
         Ok(marks.is_none_or(|marks| marks.is_equal()) && records.is_none_or(|records| records.is_equal()))
     }

@@ -21,6 +21,7 @@ use crate::features::predecessor::debezium::take_over;
 use crate::features::recovery::new_tables;
 use crate::features::shards;
 use crate::names::{TableName, quote_ident};
+use crate::parking::waiting_rows;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::units::counted;
 
@@ -206,6 +207,10 @@ impl TeardownArgs {
     async fn forget_evidence(&self, client: &Client, outbox_name: &str) {
         let _ = interval::end(client, outbox_name, None).await;
         let _ = take_over::forget(client, outbox_name).await;
+        // The next setup continues the same outbox if the mapping is kept.
+        if !self.keep_mapping {
+            let _ = waiting_rows::forget(client, outbox_name).await;
+        }
         let _ = receipts::forget(client, outbox_name, self.keep_mapping).await;
     }
 }

@@ -48,4 +48,6 @@ pub struct StoredColumnFacts {
     pub id_setting_has_changed: bool,
     /// Whether the server has the predicate `IS JSON`.
     pub validates_json: bool,
+    /// The time zone that sessions of the database have by default.
+    pub default_zone: String,
 }

@@ -313,6 +313,7 @@ pub static SETTINGS: &[Setting] = &[
     columns::HEADERS,
     columns::CREATED_AT,
     columns::AVAILABLE_AT,
+    columns::TIME_ZONE,
     columns::SCHEMA_ID,
     columns::PARTITION,
     columns::PUBLISHED_AT,

@@ -2,12 +2,14 @@
 //! `doctor`, `run`, `recover` and `teardown`. Only [`slot::create`], [`slot::advance`] and [`slot::drop`] change
 //! anything.
 
+use crate::postgres::DEFAULT_ZONE;
 use crate::postgres::{Client, QueryError, query};
 use crate::units::Lsn;
 
 pub mod checkpoint;
 pub(crate) mod columns;
 pub(crate) mod exposure;
+pub(crate) mod due_column;
 pub mod fingerprint;
 pub mod history;
 mod inspection;
@@ -52,6 +54,13 @@ pub(crate) fn keeps_outdated_publications(version: u32) -> bool {
 pub async fn server_version(client: &Client) -> Result<u32, QueryError> {
     let statement = "SELECT current_setting('server_version_num')::int4";
     query::read(client, "the server's version").one(statement, &[]).await.map(i32::unsigned_abs)
+}
+
+/// Returns the [`server_version`], and the time zone that sessions of the database have by default.
+pub(crate) async fn version_and_zone(client: &Client) -> Result<(u32, String), QueryError> {
+    let statement = format!("SELECT current_setting('server_version_num')::int4, {DEFAULT_ZONE}");
+    let (version, zone): (i32, String) = query::read(client, "the server's version").one(&statement, &[]).await?;
+    Ok((version.unsigned_abs(), zone))
 }
 
 /// Identifies the WAL history that a connection sees. Two LSNs are comparable only if their identities are equal in

@@ -108,7 +108,7 @@ pub(crate) struct HorizonEvidence {
     pub is_confirmed: String,
     /// The checkpoints still belong to the inspected publications, wherever their horizon is.
     pub is_current: String,
-    /// The row's message may not be in Kafka, although it was streamed.
+    /// The row's message may not be in Kafka, although it was streamed. That includes a row that is not due yet.
     pub is_exception: String,
     /// The horizon when these conditions were built. It only tells whether another sweep could find more rows.
     pub progress: u64,
@@ -162,6 +162,8 @@ pub struct InspectedOutbox {
     /// The columns and expressions that have served as the message id.
     pub earlier_message_ids: Vec<String>,
     pub(crate) scope: HorizonScope,
+    /// Whether `walpost.waiting_rows` exists, and may list rows of the table.
+    pub(crate) may_have_waiting_rows: bool,
 }
 
 /// The publication that one slot streams.
@@ -294,7 +296,7 @@ impl InspectedOutbox {
             covers,
             is_confirmed: fill(statement!(cleanup, is_confirmed), &[("horizon_age", &age)]),
             is_current: format!("{age} IS NOT NULL"),
-            is_exception: format!("({message_id} IS NULL OR {})", self.may_be_unsent(kinds)),
+            is_exception: format!("({message_id} IS NULL OR {} OR {})", self.may_be_unsent(kinds), self.is_waiting()),
             progress,
         }))
     }

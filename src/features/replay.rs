@@ -201,6 +201,7 @@ impl ReplayLayout {
         if let Some(horizon) = sent_at {
             in_range += &format!(" AND ({} OR {chosen})", selection::written_since(horizon));
         }
+        in_range = format!("({in_range}) AND NOT {}", outbox.is_waiting());
         let [is_parked, is_discarded, is_withheld] = self.unsent_conditions(client, outbox, chosen).await?;
         // The first selection has settled these two questions for its keys.
         let first_checks = if sent_at.is_none() { self.checks() } else { None };

@@ -112,9 +112,18 @@ impl RowKey {
         &self.values
     }
 
+    fn texts(&self) -> impl Iterator<Item = &[u8]> {
+        self.values.split(|byte| *byte == 0).take(self.columns.columns.len())
+    }
+
+    /// Returns the texts of the columns as a Postgres array.
+    pub(crate) fn to_array(&self) -> String {
+        let quoted = |text| format!("\"{}\"", String::from_utf8_lossy(text).replace('\\', "\\\\").replace('"', "\\\""));
+        format!("{{{}}}", Vec::from_iter(self.texts().map(quoted)).join(","))
+    }
+
     pub fn identity(&self) -> RowIdentity {
-        let values = self.values.split(|byte| *byte == 0).take(self.columns.columns.len());
-        let key: Witness = digest(values);
+        let key: Witness = digest(self.texts());
         RowIdentity {
             outbox_name: self.columns.outbox_name.clone(),
             table_oid: self.columns.table_oid,
@@ -164,6 +173,7 @@ pub(super) mod tests {
         let key = |channel: &[u8]| reader.read(&row(&relation, &[("message_id", b"m"), ("channel", channel)]));
         assert_eq!(key(b"mail").unwrap().identity().key, hex::encode(&openssl::sha::sha256(b"m\x1fmail")[..16]));
         assert_eq!(key(b"").unwrap().identity().key, hex::encode(&openssl::sha::sha256(b"m\x1f")[..16]));
+        assert_eq!(key(br#"a\",}"#).unwrap().to_array(), r#"{"m","a\\\",}"}"#);
         assert!(reader.read(&row(&relation, &[("message_id", b"m")])).is_none());
     }
 

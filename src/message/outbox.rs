@@ -23,7 +23,7 @@ pub(crate) mod tests;
 mod whole_row;
 
 pub use describe::{EscapedText, QuotedBytes, object_json, row_json};
-pub use due::{is_ahead, is_delayed, is_history, is_schedule, system_time};
+pub use due::{Due, Moment, is_history, is_schedule, system_time, utc_offset};
 pub use expression::ExpressionError;
 pub use field::Field;
 pub use mapping::Mapping;
@@ -52,7 +52,6 @@ pub struct OutboxMessage {
     /// The JSON text of the `headers` column.
     pub headers: Option<Bytes>,
     pub created_at: Option<Bytes>,
-    pub available_at: Option<Bytes>,
     /// The id of the payload's schema in a schema registry.
     pub schema_id: Option<Bytes>,
     /// The partition that the row specifies.

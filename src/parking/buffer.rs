@@ -27,11 +27,13 @@ use tokio::time::Instant;
 use crate::kafka::Ticket;
 use crate::parking::messages::ParkedSize;
 use crate::parking::queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues, StreamPosition};
+use crate::parking::waiting_rows::WaitingRow;
 use crate::units::Lsn;
 
 /// The limits of one statement. The first message of a batch is always included.
 const BATCH_MESSAGES: usize = 1_000;
 const BATCH_BYTES: u64 = 8 << 20;
+const BATCH_WAITING_ROWS: usize = 5_000;
 
 /// The parked queues of a slot, and the messages that are waiting to be written to them.
 #[derive(Default)]
@@ -52,6 +54,9 @@ pub(crate) struct ParkingBuffer {
     writing: Vec<(Ticket, Lsn, Option<OrderingScope>)>,
     writing_bytes: u64,
     writing_topics: HashSet<Arc<str>>,
+    /// The rows that are not due yet, with their commit LSNs. The first `listing` of them are being written.
+    waiting: VecDeque<(Ticket, Lsn, WaitingRow)>,
+    listing: usize,
     /// The lowest commit LSN of each committed batch, and the position that the stream must pass before that LSN may be
     /// confirmed.
     unpassed: Vec<(Lsn, Lsn)>,
@@ -65,7 +70,7 @@ impl ParkingBuffer {
     }
 
     pub(crate) fn uncommitted(&self) -> usize {
-        self.outgoing.len() + self.writing.len()
+        self.outgoing.len() + self.writing.len() + self.waiting.len()
     }
 
     /// Returns whether the table is filled beyond this percentage of either limit.
@@ -81,7 +86,8 @@ impl ParkingBuffer {
 
     pub(crate) fn has_room(&self, limits: ParkedLimits, messages: usize, bytes: u64) -> bool {
         let bytes = bytes + self.outgoing_bytes + self.writing_bytes;
-        self.enabled && self.queues.has_room(limits, (messages + self.uncommitted()) as u64, bytes)
+        let messages = messages + self.outgoing.len() + self.writing.len();
+        self.enabled && self.queues.has_room(limits, messages as u64, bytes)
     }
 
     /// Adds a message, for which there must be space. Later messages with its topic and key wait behind it.
@@ -104,7 +110,7 @@ impl ParkingBuffer {
         &mut self,
         mut must_wait: impl FnMut(Ticket, &ParkedMessage) -> bool,
     ) -> Option<Vec<ParkedMessage>> {
-        if !self.writing.is_empty() {
+        if self.is_writing() {
             return None;
         }
         let mut batch = Vec::new();
@@ -122,9 +128,35 @@ impl ParkingBuffer {
         if batch.is_empty() { None } else { Some(batch) }
     }
 
+    fn is_writing(&self) -> bool {
+        !self.writing.is_empty() || self.listing > 0
+    }
+
+    /// Adds a row that is not due yet. The limits do not apply to it.
+    pub(crate) fn add_waiting(&mut self, ticket: Ticket, commit_lsn: Lsn, row: WaitingRow) {
+        self.waiting.push_back((ticket, commit_lsn, row));
+    }
+
+    /// Returns the next rows to list, unless another batch is being written.
+    pub(crate) fn next_waiting_rows(&mut self) -> Option<Vec<WaitingRow>> {
+        if self.waiting.is_empty() || self.is_writing() {
+            return None;
+        }
+        self.listing = self.waiting.len().min(BATCH_WAITING_ROWS);
+        Some(self.waiting.iter().take(self.listing).map(|(.., row)| row.clone()).collect())
+    }
+
+    /// Records that those rows were listed before the position `flushed`, and returns their tickets.
+    pub(crate) fn on_listed(&mut self, flushed: Lsn) -> impl Iterator<Item = Ticket> {
+        self.unpassed.extend(self.waiting.front().map(|(_, commit_lsn, _)| (*commit_lsn, flushed)));
+        self.flushed = self.flushed.max(flushed);
+        self.waiting.drain(..std::mem::take(&mut self.listing)).map(|(ticket, ..)| ticket)
+    }
+
     /// Returns the oldest ticket of the batch that is being written.
     pub(crate) fn first_in_batch(&self) -> Option<Ticket> {
-        self.writing.first().map(|(ticket, ..)| *ticket)
+        let first_listed = self.waiting.front().map(|(ticket, ..)| *ticket);
+        self.writing.first().map(|(ticket, ..)| *ticket).or(first_listed)
     }
 
     /// Records that the batch was committed before the position `flushed`, and returns its tickets.
@@ -158,9 +190,15 @@ impl ParkingBuffer {
         self.flushed <= received
     }
 
-    /// Returns the highest position up to `watermark` that may be confirmed.
-    pub(crate) fn confirmable(&mut self, watermark: Lsn, received: Lsn) -> Lsn {
+    /// Notes that the stream has reached `received`, and returns whether that has passed the commit of a batch.
+    pub(crate) fn pass(&mut self, received: Lsn) -> bool {
+        let batches = self.unpassed.len();
         self.unpassed.retain(|(_, flushed)| *flushed > received);
+        self.unpassed.len() < batches
+    }
+
+    /// Returns the highest position up to `watermark` that may be confirmed.
+    pub(crate) fn confirmable(&self, watermark: Lsn) -> Lsn {
         self.unpassed.iter().map(|(commit_lsn, _)| *commit_lsn).fold(watermark, Lsn::min)
     }
 }
@@ -208,8 +246,10 @@ mod tests {
         let mut parking = with(&[10, 20]);
         parking.next_batch(|_, _| false);
         assert!(parking.on_committed(ONE, Lsn(90)).eq([Ticket(10), Ticket(20)]));
-        assert_eq!((parking.confirmable(Lsn(50), Lsn(89)), parking.is_passed(Lsn(89))), (Lsn(10), false));
-        assert_eq!((parking.confirmable(Lsn(50), Lsn(90)), parking.is_passed(Lsn(90))), (Lsn(50), true));
+        assert!(!parking.pass(Lsn(89)));
+        assert_eq!((parking.confirmable(Lsn(50)), parking.is_passed(Lsn(89))), (Lsn(10), false));
+        assert!(parking.pass(Lsn(90)));
+        assert_eq!((parking.confirmable(Lsn(50)), parking.is_passed(Lsn(90))), (Lsn(50), true));
     }
 
     #[test]

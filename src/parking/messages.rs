@@ -11,6 +11,7 @@ use crate::message::router::Header;
 use crate::parking::queues::{
     OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
 };
+use crate::parking::waiting_rows::WaitingRow;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::sql::fill;
@@ -104,11 +105,13 @@ pub enum ParkedAction {
 }
 
 /// The results of processing a batch of parked messages.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub struct RetryBatchResults {
     pub done: Vec<i64>,
     /// The ids in `done` that were not published.
     pub discarded: Vec<i64>,
+    /// The ids in `done` whose rows are not due yet, and are listed instead.
+    pub waiting: Vec<(i64, WaitingRow)>,
     /// The id, reason and error of each message that was rejected again.
     pub failed: Vec<(i64, String, String)>,
     /// The queues that may now be empty.
@@ -192,6 +195,7 @@ impl ParkedStore {
         let keys = column(scopes, |scope| &*scope.key);
         let table = write(client);
         let transaction = table.begin(BY_INDEX).await?;
+        self.list_parked(client, &outcome.waiting).await?;
         if let Some(receipts) = receipts {
             receipts.resolve_parked(client, &outcome.done, &outcome.discarded).await?;
         }

@@ -4,12 +4,15 @@
 use crate::diagnosis::Diagnosis;
 use crate::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
 use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::parking::waiting_rows::WaitingRow;
 use crate::units::Lsn;
 
-/// A statement on `walpost.parked_messages`.
+/// A statement on `walpost.parked_messages` or `walpost.waiting_rows`.
 pub enum ParkingRequest {
     /// Park these messages, in this order.
     Park(Vec<ParkedMessage>),
+    /// List these rows, which are not due yet.
+    List(Vec<WaitingRow>),
     /// Find the messages to publish or discard. Those of `skipped_topics` can only be discarded.
     Find { skipped_topics: Vec<String> },
     /// Store the outcome of a round of retries.
@@ -24,6 +27,10 @@ pub enum ParkingAnswer {
     /// The batch was committed before `flushed`. `added` excludes messages that were already in the table.
     Parked {
         added: ParkedSize,
+        flushed: Lsn,
+    },
+    /// The rows were listed before `flushed`.
+    Listed {
         flushed: Lsn,
     },
     /// The rows of the batch must stay in the WAL, because one of them would be lost.

@@ -4,6 +4,7 @@ use crate::config::Settings;
 use crate::database::state::notes::{self, Note};
 use crate::database::state::{checkpoint, interval, pre_slot_rows, receipts};
 use crate::features::predecessor::debezium::take_over;
+use crate::parking::waiting_rows;
 use crate::postgres::{Client, QueryError, query};
 
 const PARKED: &str = "walpost.parked_messages";
@@ -32,6 +33,7 @@ pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError
     interval::end(client, slot, None).await?;
     pre_slot_rows::forget(client, slot).await?;
     take_over::forget(client, slot).await?;
+    waiting_rows::forget(client, slot).await?;
     query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;
     checkpoint::end(client, slot).await?;
     Ok(())

@@ -23,7 +23,6 @@ use crate::config::{ListedTable, Outbox, TableState};
 use crate::database::catalog::checkpoint::Checkpoint;
 use crate::database::catalog::fingerprint::ObjectNewerThanSlot;
 use crate::database::catalog::history::ResumeVerdict;
-use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::catalog::slot::{self, SlotFacts};
 use crate::database::catalog::{self, InspectedTable, Inspection};
 use crate::database::encoding;
@@ -36,6 +35,7 @@ use crate::features::phantoms::PhantomWatch;
 use crate::features::predecessor::continuity::may_have_other_producer;
 use crate::features::predecessor::debezium::take_over::{self, TakeOver};
 use crate::features::predecessor::poller::{polled_rows, skipped_backfill};
+use crate::features::scheduled::DueEvents;
 use crate::names::TablePattern;
 use crate::parking;
 use crate::parking::messages::{Rerouting, left_behind};
@@ -128,8 +128,8 @@ pub(crate) struct SessionStarter {
     pub(super) table_problem: TableProblem,
     /// Whether a table had a gap that this relay can close when the last session began.
     pub(super) has_gaps: bool,
-    /// The scheduled table that a run that ends by itself has found.
-    pub(super) scheduled_table: Option<ScheduledTable>,
+    /// The places in which events wait, for a run that ends by itself.
+    pub(super) due_events: Option<Box<DueEvents>>,
     /// The time of the last full inspection, if it found another relay streaming.
     standby_since: Option<Instant>,
     /// The connection on which a standby checks the slot.
@@ -185,7 +185,7 @@ impl SessionStarter {
             joiner: None,
             table_problem: None,
             has_gaps: false,
-            scheduled_table: None,
+            due_events: None,
             standby_since: None,
             standby_session: None,
             leader_status: None,
@@ -383,6 +383,7 @@ impl SessionStarter {
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
         // be omitted.
         let tables = inspection.all_tables(client, outbox).await?.map_err(StartBlocked::Misconfigured)?;
+        checks::check_due_columns(client, &tables).await?;
         self.warn_about_tables(&tables);
         Ok(StartPlan { inspection, verdict, from, tables, closes_at, take_over })
     }

@@ -86,8 +86,7 @@ pub struct Metrics {
     messages_failed: IntCounterVec,
     pub messages_parked: IntCounter,
     pub messages_skipped: IntCounter,
-    /// Messages whose `available_at` is more than a minute in the future. They are published regardless.
-    pub messages_early: IntCounter,
+    pub scheduled_events: IntGauge,
     pub marked_rows: IntCounter,
     /// Receipts that could not be written. Their rows stay in the outbox.
     pub receipts_dropped: IntCounter,
@@ -218,10 +217,9 @@ impl Metrics {
                 "Rows that were deliberately not published, because they were already in the topic, empty, or skipped \
                  by policy.",
             ),
-            messages_early: counter(
-                "walpost_messages_early_total",
-                "Rows that were published more than a minute before their available_at. walpost publishes every row \
-                 when it commits.",
+            scheduled_events: gauge(
+                "walpost_scheduled_events",
+                "Events that wait for their due time, in the outbox or its scheduled table. At most 1,000 of each are counted.",
             ),
             marked_rows: counter(
                 "walpost_rows_inserted_marked_total",

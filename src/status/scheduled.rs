@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::Telemetry;
 use crate::units::counted;
 
 /// The field `scheduled` of the status.
@@ -15,6 +16,24 @@ pub struct ScheduledStatus {
     pub is_lower_bound: bool,
     /// The earliest due time in the format of RFC 3339, `infinity` or `-infinity`.
     pub next_at: Option<String>,
+}
+
+impl ScheduledStatus {
+    /// Includes the events of another table.
+    pub(crate) fn add(&mut self, other: ScheduledStatus) {
+        self.events += other.events;
+        self.is_lower_bound |= other.is_lower_bound;
+        // The texts sort like their times.
+        self.next_at = self.next_at.take().into_iter().chain(other.next_at).min();
+    }
+}
+
+impl Telemetry {
+    /// Shows the waiting events. `None` means that the outbox has no place for them, or that they could not be counted.
+    pub(crate) fn scheduled(&self, scheduled: Option<ScheduledStatus>) {
+        self.metrics.scheduled_events.set(scheduled.as_ref().map_or(0, |it| it.events.cast_signed()));
+        self.update(|status| status.scheduled = scheduled);
+    }
 }
 
 impl fmt::Display for ScheduledStatus {

@@ -21,8 +21,6 @@ label_enum! {
         SettingsChanged = "settings_changed",
         /// A polling relay used to mark the rows, and walpost does not.
         UnmarkedRows = "unmarked_rows",
-        /// Rows were published before they were due.
-        EarlyRows = "early_rows",
         /// Partitions keep waiting for the connections of librdkafka's producers.
         ConnectionShortage = "connection_shortage",
         /// The daily partitions of a table last for fewer than three days.

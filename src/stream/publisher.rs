@@ -32,12 +32,14 @@ mod park;
 mod retries;
 mod dead_letter;
 pub(crate) mod parked_retries;
+mod waiting;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use failures::PoisonRow;
 pub(crate) use mode::{PublisherMode, RowSource};
 pub(crate) use observer::{DeliveredRecord, PublishObserver};
+pub(crate) use waiting::cannot_wait;
 
 /// The time after which a wait for a topic is reported. A shorter wait is normal while the topic is being created.
 pub(crate) const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
@@ -53,7 +55,8 @@ pub(crate) const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 ///    [`Publisher::on_answer`].
 /// 3. While [`Publisher::can_send`] is true and the publisher has not [stopped](Publisher::stopped), it passes rows to
 ///    [`Publisher::publish`], between [`Publisher::begin`] and [`Publisher::commit`].
-/// 4. It writes [`Publisher::next_parked_batch`] to the table, and then calls [`Publisher::on_parked`].
+/// 4. It writes [`Publisher::next_parked_batch`] to the table, and then calls [`Publisher::on_parked`]. It does
+///    the same with [`Publisher::next_waiting_rows`].
 /// 5. It may confirm [`Publisher::confirmable`].
 /// 6. It waits until the sink wakes it, a row arrives, or [`Publisher::next_iteration`] is due.
 pub(crate) struct Publisher<'a, O> {
@@ -135,7 +138,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
 
     /// Returns the highest position that may be confirmed, given that the stream has reached `received`.
     pub(crate) fn confirmable(&mut self, received: Lsn) -> Lsn {
-        self.parking.confirmable(self.window.tracker.watermark(), received)
+        // The checkpoints after the parked rows may have been written while the stream had yet to pass their commit.
+        self.rows_settled |= self.parking.pass(received);
+        self.parking.confirmable(self.window.tracker.watermark())
     }
 
     /// Returns whether a row was settled since the last call.

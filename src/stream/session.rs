@@ -275,6 +275,9 @@ impl<'a, S: Transport> Session<'a, S> {
         if let Some(batch) = self.publisher.next_parked_batch() {
             self.control.request(ControlConnectionRequest::Parking(ParkingRequest::Park(batch)));
         }
+        if let Some(rows) = self.publisher.next_waiting_rows() {
+            self.control.request(ControlConnectionRequest::Parking(ParkingRequest::List(rows)));
+        }
         self.checkpoint(now);
         self.telemetry.record_iteration();
         if let Some(reason) = self.publisher.sink().fault() {

@@ -3,6 +3,7 @@
 mod commands;
 mod failures;
 mod releasing;
+mod waiting;
 
 use kit::*;
 

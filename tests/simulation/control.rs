@@ -19,6 +19,7 @@ use walpost::diagnosis::Diagnosis;
 use walpost::names::TableName;
 use walpost::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
 use walpost::parking::queues::{OrderingScope, ParkedMessage};
+use walpost::parking::waiting_rows::WaitingRow;
 use walpost::postgres::ErrorKind;
 use walpost::status::State;
 use walpost::stream::control::database::{
@@ -260,6 +261,10 @@ impl ControlDatabase for SimulatedControl {
         let (epoch, holder) = (self.epoch, self.holder.clone());
         let parked = self.commit(sql, move |state| state.park(&messages, epoch, &holder)).await?;
         Ok(parked.ok_or_else(|| CheckpointLost("the checkpoint has another holder".to_owned())))
+    }
+
+    async fn list(&self, _: &SqlConnection, _: &[WaitingRow]) -> Answer<Result<Lsn, Diagnosis>> {
+        unreachable!("the simulated table has no due column")
     }
 
     async fn resolved(&mut self, sql: &SqlConnection, skipped_topics: &[String]) -> Answer<Vec<ActionableMessage>> {

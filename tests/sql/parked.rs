@@ -107,6 +107,7 @@ async fn a_queue_is_processed_up_to_the_first_undecided_message() {
     // The first message was published and the second was rejected. The second now waits for an operator, so the queue
     // is not empty.
     let outcome = RetryBatchResults {
+        waiting: Vec::new(),
         done: vec![work[0].id],
         discarded: Vec::new(),
         failed: vec![(work[1].id, "invalid_record".into(), "no".into())],

@@ -12,7 +12,7 @@ const RELEASE: &str = "SELECT concat_ws(' ', released, current_setting('walpost.
                        FROM walpost.release_scheduled('outbox_messages')";
 const RELEASED: &str = "SELECT aggregate_id FROM outbox_messages ORDER BY id";
 const WAITING: &str = "SELECT aggregate_id FROM outbox_messages_scheduled ORDER BY release_order";
-const SCRIPT: &str = include_str!("../../sql/125_scheduled.sql");
+const SCRIPT: &str = concat!(include_str!("../../sql/017_release.sql"), include_str!("../../sql/125_scheduled.sql"));
 
 fn install() -> SetupArgs {
     SetupArgs { install: vec![OptionalObject::Scheduled], ..create_table() }

@@ -2,28 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::timeout;
 
+use super::CheckResult;
 use super::report::CheckedObject;
 use super::switch::progress::PollerProgress;
-use super::{CheckResult, CheckSeverity};
 use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::connect;
-use crate::database::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::database::catalog::{TableFacts, columns};
 use crate::database::rows::newest_rows;
 use crate::database::state::notes::{self, Note};
 use crate::database::state::{checkpoint, definition, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::features::evidence::outbox;
-use crate::features::predecessor::poller::{IneligibleRows, RetryColumns};
+use crate::features::predecessor::poller::IneligibleRows;
 use crate::features::shards;
-use crate::message::outbox::{EscapedText, Field, Mapping, OutboxMessage, PoisonError, is_ahead, is_delayed};
+use crate::message::outbox::{EscapedText, Mapping, OutboxMessage, PoisonError};
 use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
-use crate::names::quote_ident;
 use crate::pgoutput::Row;
 use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;
@@ -33,7 +30,6 @@ mod schema_prefix;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ROWS: &str = "table.rows";
-pub(super) const SCHEDULE: &str = "table.schedule";
 
 /// The newest rows of one table.
 pub(super) struct TableSample {
@@ -162,8 +158,6 @@ impl TableSample {
             let rows = counted(self.rows.len() as u64, "recent row");
             checks.push(CheckResult::ok(ROWS, format!("{rows} of {} can be sent", self.facts.sql())));
         }
-        let why = "walpost publishes a row when it commits, which would be too early";
-        checks.extend(self.schedule().map(|it| CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, it)));
         checks.extend(headers::check(self));
         checks.extend(schema_prefix::check(self));
         checks.into_iter().map(|check| check.about(self.object())).collect()
@@ -187,26 +181,5 @@ impl TableSample {
             Diagnosis::new(reason, EscapedText(&poison.sentence).to_string())
         };
         by_reason.into_values().map(describe).collect()
-    }
-
-    /// Describes the rows that the application has scheduled. A row that has failed only waits for its next attempt.
-    pub(super) fn schedule(&self) -> Option<Diagnosis> {
-        if let Some(waiting) = self.ineligible.schedule() {
-            return Some(waiting);
-        }
-        let RetryColumns { due, attempts, .. } = RetryColumns::of(&self.facts, &self.mapping);
-        let due = due?;
-        let type_of = |index: usize| self.facts.columns[index].value_type_oid;
-        let created = self.mapping.column(Field::CreatedAt).filter(|created| type_of(*created) == type_of(due));
-        let is_scheduled = |row: &Row| {
-            let text = |index: Option<usize>| -> Option<Bytes> { row.text(index?) };
-            let has_failed = text(attempts).is_some_and(|attempts| attempts != "0");
-            let was_delayed = |due: &[u8]| text(created).is_some_and(|created| is_delayed(due, &created));
-            !has_failed && text(Some(due)).is_some_and(|due| is_ahead(&due, SystemTime::now()) || was_delayed(&due))
-        };
-        let rows = self.rows.iter().filter(|it| is_scheduled(&it.row)).count() as u64;
-        let column = quote_ident(&self.facts.columns[due].name);
-        let reason = format!("{column} has scheduled {} for a later time", counted(rows, "recent row"));
-        (rows > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
     }
 }

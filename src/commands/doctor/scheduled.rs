@@ -1,23 +1,27 @@
 //! Checks that scheduled events can be released, and reports those that are overdue or were rejected.
 
-use super::rows::SCHEDULE;
 use super::{CheckResult, CheckSeverity, exposure};
 use crate::config::Table;
+use crate::database::catalog::due_column::{self, Installation};
 use crate::database::catalog::scheduled::{self, ScheduledTable};
 use crate::database::catalog::{self, TableFacts};
+use crate::database::encoding;
 use crate::diagnosis::ErrorChainText as _;
 use crate::features::cleanup::partitions::days;
-use crate::features::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, REINSTALL, has_function};
+use crate::features::scheduled::second_table::{REINSTALL, has_function};
+use crate::features::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, due_table, rejection_remedy};
 use crate::names::quote_ident;
+use crate::parking::waiting_rows;
 use crate::postgres::{Client, QueryError, grants_command_for};
 use crate::units::counted;
 
-const WHY: &str = "a scheduled event is published only after it has moved into the outbox";
+const SCHEDULE: &str = "table.schedule";
+const WHY: &str = "a scheduled event is published only after the relay has released it";
 /// The columns that only one of the tables needs. A ring may have replaced the outbox from which the table was copied.
 const OWN_COLUMNS: [&str; 5] = ["available_at", "release_order", "release_error", "release_retry_at", "ring_part"];
 
 pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
-    let mut checks: Vec<CheckResult> = super::table::schedule(table, facts).into_iter().collect();
+    let mut checks = waiting_rows(client, table, facts).await?;
     if !scheduled::is_supported(table) {
         return Ok(checks);
     }
@@ -34,7 +38,7 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
         checks.push(CheckResult::warn(SCHEDULE, saw, WHY, REINSTALL));
     }
     for role in days::relay_roles(client, facts).await? {
-        checks.extend(access(client, &scheduled, &role).await?);
+        checks.extend(access(&scheduled.name, &role, scheduled.access(client, Some(&role)).await?));
     }
     if let Some(own) = catalog::tables_with_oids(client, &[scheduled.oid]).await?.first() {
         checks.extend(columns(facts, own));
@@ -44,7 +48,7 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
         checks.push(CheckResult::of(CheckSeverity::Warn, SCHEDULE, WHY, lost));
     } else {
         match scheduled.late_rows(client).await {
-            Ok(rows) => checks.extend(late_rows(&scheduled, &rows)),
+            Ok(rows) => checks.extend(late_rows(&scheduled.name, &scheduled.name, &rows)),
             Err(error) => checks.push(CheckResult::skip(SCHEDULE, error.text())),
         }
     }
@@ -52,6 +56,40 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
         checks.push(CheckResult::ok(SCHEDULE, format!("no row of {} is late", scheduled.name)));
     }
     checks.extend(exposure::of_scheduled(client, &scheduled).await?);
+    Ok(checks)
+}
+
+/// Checks that the future rows of the outbox itself can wait, and can be released.
+async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
+    const NO_START: &str = "the relay will not start, because it would publish future rows at once";
+    if let Some(question) = due_column::undecided(table, facts) {
+        let why = "each row is published when it commits, and `walpost setup` asks for a decision";
+        return Ok(vec![CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, question)]);
+    }
+    if !due_column::is_mapped(table, facts) {
+        return Ok(Vec::new());
+    }
+    if let Some(problem) = due_column::unusable(table, facts) {
+        return Ok(vec![CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_START, problem)]);
+    }
+    let name = facts.sql();
+    let effect = due_column::deletion_effect(client, facts).await?;
+    let why = "future rows are never released, and `walpost setup` refuses the table";
+    let mut checks = Vec::from_iter(effect.map(|effect| CheckResult::of(CheckSeverity::Fail, SCHEDULE, why, effect)));
+    // Before the first setup, other checks ask for that command.
+    if encoding::is_set_up(client).await? {
+        if let Some(problem) = Installation::read(client).await?.problem(&name) {
+            checks.push(CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_START, problem));
+            return Ok(checks);
+        }
+        for role in days::relay_roles(client, facts).await? {
+            checks.extend(access(&name, &role, due_table::access(client, facts.oid, Some(&role)).await?));
+        }
+        checks.extend(late_rows(&name, waiting_rows::TABLE, &due_table::late_rows(client, facts.oid).await?));
+    }
+    if checks.is_empty() {
+        checks.push(CheckResult::ok(SCHEDULE, format!("a future row of {name} waits until it is due")));
+    }
     Ok(checks)
 }
 
@@ -73,21 +111,6 @@ async fn timestamp(
         "the record has the time at which the event was scheduled, so Kafka's retention can delete it at once",
         format!("set columns.created_at = {column:?}, run `walpost setup`, and restart the relay"),
     )))
-}
-
-async fn access(client: &Client, scheduled: &ScheduledTable, role: &str) -> Result<Vec<CheckResult>, QueryError> {
-    let access = scheduled.access(client, Some(role)).await?;
-    let mut checks = Vec::new();
-    if !access.has_privileges {
-        let saw = format!("role {role} may not release the rows of {}", scheduled.name);
-        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, format!("run `{}` as the owner", grants_command_for(role))));
-    }
-    if access.has_row_security {
-        let saw = format!("row security keeps role {role} from releasing the rows of {}", scheduled.name);
-        let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", quote_ident(role));
-        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, remedy));
-    }
-    Ok(checks)
 }
 
 /// Reports a migration that has changed only one of the tables, even if no row is due yet.
@@ -113,21 +136,35 @@ fn extra_columns(table: &TableFacts, other: &TableFacts) -> Option<String> {
     Some(format!("{} lacks {} of {}", other.sql(), extra.join(", "), table.sql()))
 }
 
-fn late_rows(scheduled: &ScheduledTable, rows: &LateRows) -> Vec<CheckResult> {
+/// `errors` is the table with the column `release_error`.
+fn late_rows(name: &str, errors: &str, rows: &LateRows) -> Vec<CheckResult> {
     let amount = |rows: i64, noun| {
         let bound = if rows >= COUNTED_MAX { "at least " } else { "" };
         format!("{bound}{}", counted(rows.unsigned_abs(), noun))
     };
-    let name = &scheduled.name;
     let mut checks = Vec::new();
     if rows.rejected > 0 {
         let saw = format!("the outbox has rejected {} of {name}", amount(rows.rejected, "row"));
-        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, scheduled.rejection_remedy()));
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, rejection_remedy(errors)));
     }
     if rows.overdue > 0 {
         let saw = format!("{name} has {} overdue by more than {LATE_SECONDS} seconds", amount(rows.overdue, "row"));
-        let remedy = "check with `walpost status` that a relay of version 0.6.0 or later is streaming, and see its \
-                      warnings; a row also waits while a transaction has locked it";
+        let remedy = "check with `walpost status` that a relay is streaming, and see its warnings; \
+                      a row also waits while a transaction has locked it";
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, remedy));
+    }
+    checks
+}
+
+fn access(table_name: &str, role: &str, access: ReleaseAccess) -> Vec<CheckResult> {
+    let mut checks = Vec::new();
+    if !access.has_privileges {
+        let saw = format!("role {role} may not release the rows of {table_name}");
+        checks.push(CheckResult::warn(SCHEDULE, saw, WHY, format!("run `{}` as the owner", grants_command_for(role))));
+    }
+    if access.has_row_security {
+        let saw = format!("row security keeps role {role} from releasing the rows of {table_name}");
+        let remedy = format!("run `ALTER ROLE {} BYPASSRLS` as a superuser", quote_ident(role));
         checks.push(CheckResult::warn(SCHEDULE, saw, WHY, remedy));
     }
     checks

@@ -86,7 +86,6 @@ fn compare(sample: &TableSample) -> Option<CheckResult> {
     if !findings.settings.contains_key("route.topic") {
         findings.include(rows::ROWS, sample.unsendable());
     }
-    findings.include(rows::SCHEDULE, sample.schedule());
     findings.open.extend(sample.ineligible.failures());
     Some(result(sample, pairs.len(), findings))
 }

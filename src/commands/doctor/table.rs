@@ -82,20 +82,6 @@ pub(crate) fn updates(table: &Table, facts: &TableFacts, (inserted, updated): (i
     })
 }
 
-/// Says how a column that schedules rows is treated.
-pub(crate) fn schedule(table: &Table, facts: &TableFacts) -> Option<CheckResult> {
-    let name = "table.schedule";
-    if let Some(warning) = columns::unchecked_schedule(table, facts) {
-        return Some(CheckResult::of(CheckSeverity::Warn, name, "a scheduled row would be published early", warning));
-    }
-    let mapping = columns::mapping(table, facts).ok()?;
-    let column = mapping.found(Field::AvailableAt)?.name();
-    Some(CheckResult::ok(
-        name,
-        format!("walpost never delays a row of the outbox, and warns if its {column} lies in the future"),
-    ))
-}
-
 /// Warns about message ids that a promoted standby can assign again.
 pub(crate) fn reusable_ids(table: &Table, facts: &TableFacts) -> Option<CheckResult> {
     let mapping = columns::mapping(table, facts).ok()?;

@@ -207,11 +207,9 @@ impl Findings {
             let not_before_ms = known.created_ms.filter(|_| table.own.connect.timestamp.is_none()).map(|ms| ms - error);
             let past = 0..jiff::Timestamp::now().as_millisecond();
             let not_before_ms = not_before_ms.filter(|ms| past.contains(ms)).unwrap_or(0);
-            self.events.push(Event {
-                table: Some(name.clone()),
-                not_before_ms,
-                ..describe(table, &mut router, &row, known)?
-            });
+            let event =
+                Event { table: Some(name.clone()), not_before_ms, ..describe(table, &mut router, &row, known)? };
+            self.events.push(self.with_due_time(event));
         }
         Ok(())
     }

@@ -10,8 +10,10 @@ use crate::database::catalog::{InspectedTable, columns};
 use crate::database::state::interval::integer_id;
 use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
-use crate::features::scheduled::ScheduledRowFacts;
+use crate::features::evidence::find::ScheduledRowFacts;
+use crate::features::scheduled::rejection_remedy;
 use crate::message::router::Router;
+use crate::parking::waiting_rows;
 use crate::postgres::Client;
 
 /// Scheduled events come last, and must not displace all others.
@@ -69,7 +71,7 @@ impl Findings {
                 message_id: Some(copy(readable.message_id)),
                 event_type: readable.event_type.map(copy),
                 aggregate_id: readable.aggregate_id.map(copy),
-                stated: Some((Fate::Scheduled, self.why_waiting(scheduled, &known))),
+                stated: Some((Fate::Scheduled, self.why_waiting(&scheduled.name, &scheduled.name, &known))),
                 scheduled_for: Some(known.available_at),
                 ..Event::default()
             });
@@ -77,12 +79,24 @@ impl Findings {
         Ok(events)
     }
 
-    fn why_waiting(&self, scheduled: &ScheduledTable, row: &ScheduledRowFacts) -> Diagnosis {
+    /// Shows a row of the outbox as a scheduled event if it waits for its due time.
+    pub(super) fn with_due_time(&self, mut event: Event) -> Event {
+        let unmarked = event.row.as_ref().filter(|row| !row.is_marked);
+        if let Some(waiting) = unmarked.and_then(|row| row.waiting.as_ref()) {
+            let table_name = event.table.as_deref().unwrap_or_default();
+            event.stated = Some((Fate::Scheduled, self.why_waiting(table_name, waiting_rows::TABLE, waiting)));
+            event.scheduled_for = Some(waiting.available_at.clone());
+        }
+        event
+    }
+
+    /// `errors` is the table with the column `release_error`.
+    fn why_waiting(&self, table_name: &str, errors: &str, row: &ScheduledRowFacts) -> Diagnosis {
         if !row.is_due {
-            return Diagnosis::new(format!("the row waits in {} until it is due", scheduled.name), "");
+            return Diagnosis::new(format!("the row waits in {table_name} until it is due"), "");
         }
         if row.is_rejected {
-            return Diagnosis::new("the row is due, but the outbox has rejected it", scheduled.rejection_remedy());
+            return Diagnosis::new("the row is due, but the outbox has rejected it", rejection_remedy(errors));
         }
         let Diagnosis { reason, remedy } = &self.relay.waiting;
         Diagnosis::new(format!("the row is due, but {reason}"), remedy)

@@ -9,7 +9,6 @@ use crate::commands::console::warn;
 use crate::config::Outbox;
 use crate::connect;
 use crate::database::catalog::InspectedTable;
-use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::state::pre_slot_rows;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::last_row::LastRowWatch;
@@ -79,20 +78,6 @@ impl RecoveryCommand {
         }
         if self.dry_run { Ok(()) } else { require_stopped(&session, &queues).await }
     }
-}
-
-/// Fails if the backfill would publish future rows that belong in the scheduled table. walpost cannot move them, because
-/// it does not know the time zone of their column.
-pub(super) async fn require_moved_schedule(session: &SqlSession, outbox: &Outbox) -> Fallible {
-    let Some(scheduled) = ScheduledTable::of_outbox(session, outbox).await? else { return Ok(()) };
-    let facts = &scheduled.outbox;
-    let ineligible = IneligibleRows::count(session, &outbox.of_table(&facts.schema, &facts.name), facts).await;
-    let Some(future) = ineligible.as_ref().and_then(IneligibleRows::schedule) else { return Ok(()) };
-    Err(Failure::new(
-        FailureKind::Configuration,
-        format!("{} of {}, which the backfill would publish at once", future.reason, facts.sql()),
-        format!("first move such rows to {}, as described in docs/guides/scheduled-events.md", scheduled.name),
-    ))
 }
 
 /// With a mark that every row has, the backfill would publish nothing, and give up the rows in the slot.

@@ -48,7 +48,7 @@ impl RecoveryCommand {
             "waiting": tally.map(|tally| tally.waiting + tally.deferred),
             "set_aside": tally.map(|tally| tally.set_aside),
             "unsendable": tally.filter(|_| self.dry_run).map(|tally| tally.unsendable),
-            "early": tally.map(|tally| tally.early),
+            "not_due": tally.map(|tally| tally.not_due),
             "given_up": plan.map(RecoveryPlan::given_up),
             "marked": tally.filter(|_| has_mark).map(|tally| tally.marked),
             "first_id": tally.map(|tally| &tally.first_id),
@@ -171,6 +171,7 @@ impl RecoveryCommand {
                 plan.given_up(),
                 "skipped, because the message was discarded or skipped earlier (walpost.unsent_messages)",
             ),
+            (tally.not_due, "not due yet, and published by the relay at the due time"),
             (tally.parked, "already parked"),
             (tally.waiting, "queued behind a parked message with the same topic and key (see `walpost parked list`)"),
             (tally.deferred, "parked, and published by the relay as soon as the topic accepts records"),
@@ -182,14 +183,6 @@ impl RecoveryCommand {
         ];
         for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
             writeln!(out, "note: {} {what}", counted(count, "row"))?;
-        }
-        if tally.early > 0 {
-            writeln!(
-                out,
-                "warning: available_at is in the future for {}, but walpost publishes such rows immediately; to delay \
-                 them, first move them to the table that `walpost setup --install scheduled` creates",
-                counted(tally.early, "row")
-            )?;
         }
         let with_mark = plan.tables().filter(|rows| rows.mapping.mark().is_some());
         let mut cleanup = with_mark.flat_map(|rows| CleanupMode::asked_for(&rows.table));

@@ -25,15 +25,15 @@ pub(super) async fn run(
     status: &ProcessStatus,
     mut shutdown: Shutdown,
 ) -> Fallible<bool> {
-    let table = match run_relays(outbox, options, &telemetry, status, &shutdown).await? {
-        RunOutcome::CaughtUp(Some(table)) if releases_scheduled => table,
+    let events = match run_relays(outbox, options, &telemetry, status, &shutdown).await? {
+        RunOutcome::CaughtUp(Some(events)) if releases_scheduled => events,
         outcome => return Ok(matches!(outcome, RunOutcome::CaughtUp(_))),
     };
     let mut released = 0;
     let release = tokio::select! {
         biased;
         () = shutdown.asked() => return Ok(false),
-        release = alive(&telemetry, scheduled::release_due(outbox, &table, &mut released)) => release,
+        release = alive(&telemetry, scheduled::release_due(outbox, *events, &mut released)) => release,
     };
     let mut has_caught_up = true;
     if released > 0 {

@@ -29,6 +29,7 @@ impl SetupArgs {
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
             step.sql = block(statement!(setup, publication_if_missing), outbox, &[("creation", &step.sql)]);
         }
+        let mut tables = Vec::new();
         for table in outbox.tables().iter().filter(|table| !table.is_pattern_match()) {
             let name = TablePattern::parse(&table.own.name)?.literal();
             let found = match &session {
@@ -38,12 +39,11 @@ impl SetupArgs {
             let preset = setup_plan::preset_table(table.own.preset.unwrap_or(Preset::Walpost));
             let schema = name.schema.unwrap_or_else(|| "public".to_owned());
             let is_found = found.is_some() && !self.create_table;
-            steps.extend(self.table_steps(
-                table,
-                &found.unwrap_or(TableFacts { schema, name: name.name, ..preset }),
-                is_found,
-            )?);
+            let facts = found.unwrap_or(TableFacts { schema, name: name.name, ..preset });
+            steps.extend(self.table_steps(table, &facts, is_found)?);
+            tables.push((table.clone(), facts));
         }
+        steps.extend(self.waiting_rows_steps(&tables));
         comment(out, "The objects that walpost needs. `walpost setup` or `walpost run --setup` creates the slot.")?;
         for step in &steps {
             writeln!(out)?;

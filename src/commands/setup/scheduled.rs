@@ -14,16 +14,17 @@ use crate::failure::Fallible;
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::pgoutput::oid::TIMES;
 use crate::postgres::Client;
-use crate::sql::{block, fill};
+use crate::sql::{block, fill, indented, without_comments};
 
+pub(super) const RELEASE_FILE: &str = include_str!("../../../sql/017_release.sql");
 /// Postgres truncates a longer name.
 const NAME_BYTES_MAX: usize = 63;
 
 /// The steps follow all others, so that the new table copies a payload limit that is installed with it.
 #[derive(Default)]
 pub(super) struct ScheduledPlan {
-    steps: Vec<SetupStep>,
-    warning: Option<String>,
+    pub(super) steps: Vec<SetupStep>,
+    pub(super) warning: Option<String>,
 }
 
 impl ScheduledPlan {
@@ -107,14 +108,14 @@ async fn check(client: Option<&Client>, outbox: &Outbox, facts: &TableFacts, nam
             "give the outbox a shorter name",
         );
     }
-    // A pattern never selects a table of scheduled events.
-    if let Some(entry) = outbox.list.entry_of(&facts.schema, &name.name)
-        && !outbox.list.is_pattern(entry)
-    {
-        let section = &outbox.list.entries()[entry].settings.name;
+    if let Some(entry) = outbox.list.entry_of(&facts.schema, &name.name) {
+        let setting = &outbox.list.entries()[entry].settings.name;
+        let kind = if outbox.list.is_pattern(entry) { "pattern" } else { "section" };
         return refuse(
-            format!("the section {section} names {name}, whose rows would then be published at once"),
-            "remove that section",
+            format!(
+                "the {kind} {setting} matches {name}, which cannot be both an outbox and a table of scheduled events"
+            ),
+            format!("change the {kind} so that it does not match that name"),
         );
     }
     if let Some(column) = facts.column("available_at")
@@ -136,13 +137,13 @@ async fn check(client: Option<&Client>, outbox: &Outbox, facts: &TableFacts, nam
 fn creation(outbox: &str, scheduled: &str) -> SetupStep {
     let words = [("outbox_messages", outbox), ("outbox_messages_scheduled", scheduled)];
     let title = format!("table {scheduled} and function walpost.release_scheduled()");
-    SetupStep::todo(SetupObjectKind::Piece, title, fill(include_str!("../../../sql/125_scheduled.sql"), &words))
+    let sql = without_comments(RELEASE_FILE) + "\n" + &fill(include_str!("../../../sql/125_scheduled.sql"), &words);
+    SetupStep::todo(SetupObjectKind::Piece, title, sql)
 }
 
 fn grants(outbox: &str, scheduled: &str, role: &str) -> SetupStep {
     let words = [
-        ("outbox_messages", outbox),
-        ("outbox_text", &quote_literal(outbox)),
+        ("insert_grants", &*insert_grants(outbox, role)),
         ("outbox_messages_scheduled", scheduled),
         ("scheduled_text", &quote_literal(scheduled)),
         ("relay", &quote_ident(role)),
@@ -150,6 +151,17 @@ fn grants(outbox: &str, scheduled: &str, role: &str) -> SetupStep {
     ];
     let title = format!("relay privileges for role {} on {scheduled}", quote_ident(role));
     SetupStep::todo(SetupObjectKind::Grants, title, block(statement!(scheduled, grants), &words))
+}
+
+/// Returns the statements that let a role insert into the outbox, for a block with the variable `sequence`.
+pub(super) fn insert_grants(outbox: &str, role: &str) -> String {
+    let words = [
+        ("outbox_messages", outbox),
+        ("outbox_text", &quote_literal(outbox)),
+        ("relay", &quote_ident(role)),
+        ("relay_text", &quote_literal(role)),
+    ];
+    fill(&indented(statement!(scheduled, insert_grants), 4), &words)
 }
 
 async fn zone_warning(client: Option<&Client>) -> Fallible<Option<String>> {

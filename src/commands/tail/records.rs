@@ -82,12 +82,7 @@ impl RecordComparer {
         }
         let (Some(record), Some(message_id)) = (preview.record().cloned(), preview.message_id.clone()) else { return };
         self.bytes += size(&record);
-        self.rows.push_back(ExpectedRecord {
-            message_id,
-            record,
-            seen_at: Some(Instant::now()),
-            is_scheduled: preview.scheduled_by.is_some(),
-        });
+        self.rows.push_back(ExpectedRecord { message_id, record, seen_at: Some(Instant::now()) });
         while self.rows.len() > ROWS_MAX || self.bytes > BYTES_MAX {
             self.bytes -= self.rows.pop_front().map_or(0, |row| size(&row.record));
             self.report.not_looked_at += 1;
@@ -140,7 +135,6 @@ impl RecordComparer {
                     Some(None) => self.report.same += 1,
                     Some(Some(difference)) => differences.push((*position, difference)),
                     None if row.seen_at.is_some_and(|at| at + GRACE_PERIOD > began) => self.report.too_recent += 1,
-                    None if row.is_scheduled => self.report.without_record += 1,
                     None => {
                         let missing = if sample.partitions == 0 { ", which does not exist" } else { "" };
                         let first = format!("{} in the topic {topic}{missing}", QuotedBytes(&row.message_id));

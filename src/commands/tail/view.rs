@@ -1,7 +1,6 @@
 //! Determines what the relay would do with a row, and formats the result as a line of text or as a JSON object.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use serde_json::{Map, json};
 
 use crate::config::Outbox;
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{EscapedText, Field, PoisonError, PoisonReason, is_ahead, row_json};
+use crate::message::outbox::{EscapedText, Moment, PoisonError, PoisonReason, row_json};
 use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{JsonColumnValue, Row};
@@ -39,8 +38,8 @@ pub(super) struct RowPreview {
     pub is_of_main_table: bool,
     /// The partition, or `None` if the topic's number of partitions is unknown.
     partition: Option<u32>,
-    /// The column that schedules the row for a later time, if one does.
-    pub scheduled_by: Option<Arc<str>>,
+    /// Whether the relay lets the row wait for its due time.
+    pub is_scheduled: bool,
 }
 
 /// Whether the relay would publish a row, skip it, or treat it as unsendable.
@@ -99,15 +98,15 @@ impl Previewer {
             message_id,
             is_of_main_table,
             partition: None,
-            scheduled_by: None,
+            is_scheduled: false,
         };
-        let mut schedule = None;
+        let mut is_scheduled = false;
         let poisoned = |poison| RoutingOutcome::Poison { poison, row: row_json(row) };
         let parks_bad_tables = self.mappings.parks_bad_tables(outbox.on_poison);
         let message = match self.mappings.of(row, place.commit_lsn, &mut self.router) {
             Ok(None) => return Ok(None),
             Ok(Some(mapping)) => {
-                schedule = mapping.found(Field::AvailableAt).map(|column| column.name().clone());
+                is_scheduled = mapping.due(row, Moment::Committed(place.committed_at)).is_some();
                 mapping.message(row)
             }
             Err(problem) if parks_bad_tables => Err(PoisonError::new(PoisonReason::BadTable, problem.to_string())),
@@ -124,8 +123,7 @@ impl Previewer {
             Err(poison) => poisoned(poison),
         };
         let mut preview = preview(outcome, Some(message.message_id));
-        preview.scheduled_by =
-            schedule.filter(|_| message.available_at.is_some_and(|due| is_ahead(&due, place.committed_at)));
+        preview.is_scheduled = is_scheduled;
         preview.partition =
             preview.record().and_then(|it| it.partition_hash.checked_rem(*self.partitions.get(&*it.topic)?));
         Ok(Some(preview))

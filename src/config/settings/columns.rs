@@ -63,9 +63,22 @@ pub(super) const CREATED_AT: Setting = column!(created_at, "The column that cont
 
 pub(super) const AVAILABLE_AT: Setting = column!(
     available_at,
-    "The column that contains the earliest time at which the application wants the row to be delivered. walpost does \
-     not wait for that time, but warns if it publishes a row more than a minute early"
+    "The column that contains the time at which the row is due. A row that is inserted with a future time waits in the \
+     outbox until then"
 );
+
+pub(super) const TIME_ZONE: Setting = Setting::new(
+    "columns.time_zone",
+    Kind::Text(|c, text| {
+        let zone = jiff::tz::TimeZone::get(text).ok();
+        let name = zone.as_ref().and_then(|zone| zone.iana_name());
+        let name = name.ok_or("expected the name of a time zone, such as Europe/Berlin or UTC")?;
+        c.main.columns.time_zone = Some(name.to_owned());
+        Ok(name.to_owned())
+    }),
+    "The time zone in which the application writes columns.available_at, if that column has no zone",
+)
+.unset("walpost derives the zone from each row's creation time", "\"Europe/Berlin\"");
 
 pub(super) const SCHEMA_ID: Setting = column!(
     schema_id,

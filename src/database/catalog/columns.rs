@@ -8,7 +8,7 @@ use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
 use crate::message::identity::{IdentityColumn, IdentityColumns};
-use crate::message::outbox::{Field, MARK, Mapping, MappingError, is_schedule};
+use crate::message::outbox::{Field, MARK, Mapping, MappingError};
 use crate::message::receipt::ReceiptPlan;
 use crate::message::router::{Router, TemplateError};
 use crate::names::quote_ident;
@@ -215,23 +215,6 @@ pub(crate) fn warnings(table: &Table, facts: &TableFacts) -> Vec<Diagnosis> {
         Router::of_table(table).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
     };
     Mapping::warnings(&relation, table).into_iter().chain(unused_template()).collect()
-}
-
-/// Warns about a column that seems to schedule rows, unless the relay checks it in each row.
-pub(crate) fn unchecked_schedule(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
-    mapping(table, facts).ok().filter(|mapping| mapping.found(Field::AvailableAt).is_none())?;
-    let column = &facts.columns.iter().find(|column| is_schedule(&column.name))?.name;
-    Some(Diagnosis::new(
-        format!(
-            "the column {} of {} may mark scheduled rows, but walpost never delays a row",
-            quote_ident(column),
-            facts.sql()
-        ),
-        format!(
-            "write such events to the table that `walpost setup --install scheduled` creates, and set \
-             columns.available_at = {column:?} to be warned of early rows"
-        ),
-    ))
 }
 
 impl From<ColumnsError> for Failure {

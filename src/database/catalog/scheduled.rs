@@ -17,10 +17,6 @@ const MARKER: &str = "release_retry_at";
 const CREATED_AT: &str = "created_at";
 const WHAT: &str = "the table of scheduled events";
 
-/// The remedy for future rows in the outbox itself.
-pub(crate) const INSERT_WHEN_DUE: &str = "walpost never delays a row of the outbox, so write such events to the table \
-    that `walpost setup --install scheduled` creates; see docs/guides/scheduled-events.md";
-
 /// The scheduled table of an outbox.
 #[derive(Clone, Debug)]
 pub struct ScheduledTable {

@@ -162,9 +162,11 @@ pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Tab
     let stored = if encoding::is_set_up(client).await? { read(client, &table, lookup.found()).await? } else { None };
     let is_same_table = |oid: &u32| lookup.found().is_some_and(|table_facts| table_facts.oid == *oid);
     let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&table, is_same_table(oid)));
-    let validates_json = catalog::server_version(client).await? >= IS_JSON;
+    let (version, default_zone) = catalog::version_and_zone(client).await?;
+    let validates_json = version >= IS_JSON;
     table.own.columns.stored = StoredColumnFacts {
         validates_json,
+        default_zone,
         table: lookup.found().map(TableFacts::table_name),
         in_catalog: lookup.found().map(|facts| column_names(&facts.relation())).unwrap_or_default(),
         ..facts.unwrap_or_default()

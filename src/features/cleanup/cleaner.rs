@@ -52,6 +52,7 @@ pub(crate) struct DueRowCounts {
     pub parked: u64,
     /// Rows that were skipped or sent as dead letters.
     pub unsent: u64,
+    pub waiting: u64,
     /// Rows that the row filter excludes, or that are in an unpublished child table.
     pub filtered: u64,
     /// Rows of transactions that the checkpoint has not yet passed.
@@ -61,7 +62,7 @@ pub(crate) struct DueRowCounts {
 
 impl DueRowCounts {
     pub(crate) fn without_evidence(&self) -> u64 {
-        self.parked + self.unsent + self.filtered + self.unconfirmed + self.unknown
+        self.parked + self.unsent + self.waiting + self.filtered + self.unconfirmed + self.unknown
     }
 }
 
@@ -71,6 +72,7 @@ impl fmt::Display for DueRowCounts {
         let reasons = [
             (self.parked, "parked (`walpost parked list`)"),
             (self.unsent, "skipped or sent as a dead letter, so the row may be the only complete copy"),
+            (self.waiting, "waiting for the due time"),
             (self.filtered, "excluded by the publication"),
             (self.unconfirmed, "inserted or updated after the last transaction that the relay has confirmed"),
             (self.unknown, "from before walpost, an accepted gap or a new owner, or otherwise without a receipt"),
@@ -245,15 +247,16 @@ impl Cleaner {
             ("without_evidence", &*self.rows_without_evidence(client, evidence).await?),
             ("is_parked", &self.outbox.may_be_unsent(&[UnsentKind::Parked])),
             ("is_withheld", &self.outbox.may_be_unsent(&[UnsentKind::Withheld])),
+            ("is_waiting", &self.outbox.is_waiting()),
             ("is_passed", &self.outbox.passes()),
             ("is_confirmed", &evidence.is_confirmed),
         ];
         let counts: Vec<(String, i64)> =
             query::read(client, &table).all(&self.sql(statement!(cleanup, count), &words), &[]).await?;
         let of = |reason: &str| counts.iter().find(|(it, _)| it == reason).map_or(0, |(_, rows)| rows.unsigned_abs());
-        let [parked, unsent, filtered, unconfirmed, unknown] =
-            ["parked", "unsent", "filtered", "unconfirmed", "unknown"].map(of);
-        let rows = DueRowCounts { with_evidence: 0, parked, unsent, filtered, unconfirmed, unknown };
+        let [parked, unsent, waiting, filtered, unconfirmed, unknown] =
+            ["parked", "unsent", "waiting", "filtered", "unconfirmed", "unknown"].map(of);
+        let rows = DueRowCounts { with_evidence: 0, parked, unsent, waiting, filtered, unconfirmed, unknown };
         Ok(DueRowCounts { with_evidence: of("all") - rows.without_evidence(), ..rows })
     }
 }

@@ -35,6 +35,18 @@ pub struct TableRowFacts {
     pub is_discarded: bool,
     /// Whether the message was skipped or sent as a dead letter.
     pub is_withheld: bool,
+    /// The row's entry in `walpost.waiting_rows`.
+    pub waiting: Option<ScheduledRowFacts>,
+}
+
+/// What Postgres knows about a row that waits for its due time.
+#[derive(Clone, Debug, Deserialize)]
+pub struct ScheduledRowFacts {
+    pub created_ms: Option<i64>,
+    /// A time in the format of RFC 3339, `infinity` or `-infinity`.
+    pub available_at: String,
+    pub is_due: bool,
+    pub is_rejected: bool,
 }
 
 /// Reads up to `limit` of the newest rows that meet a condition, as the stream would send them.
@@ -74,6 +86,10 @@ pub async fn rows(
         ("row_before_interval", before_interval.as_deref().unwrap_or("false")),
         ("row_before_settings", &before_settings),
         ("row_confirmed", is_confirmed.as_deref().unwrap_or("false")),
+        (
+            "row_entry",
+            &outbox.waiting_entry(statement!(waiting_rows, entry_facts)).unwrap_or_else(|| "NULL".to_owned()),
+        ),
         ("row_discarded", &outbox.is_discarded()),
         ("row_withheld", &outbox.is_unsent(&[UnsentKind::Withheld])),
     ];

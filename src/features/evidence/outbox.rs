@@ -7,6 +7,7 @@ use crate::database::state::shard_layout::{self, ShardState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 use crate::names::TablePattern;
+use crate::parking::waiting_rows;
 use crate::postgres::{Client, SqlSession};
 
 /// Returns the configured table, even if it was renamed out of its pattern.
@@ -65,7 +66,10 @@ pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: Ta
     let filter =
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
     let scope = HorizonScope::read(session, table, &table_facts, &mapping, filter).await?;
+    // This does not depend on the due column, because the settings may have had one earlier.
+    let may_have_waiting_rows = waiting_rows::exists(session).await?;
     Ok(InspectedOutbox {
+        may_have_waiting_rows,
         name: slot.to_owned(),
         identity: columns::identity(table, &table_facts),
         earlier_message_ids: table.own.columns.stored.message_ids.clone(),

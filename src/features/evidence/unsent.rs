@@ -1,4 +1,5 @@
-//! Recognizes in SQL the rows whose messages are parked or listed in `walpost.unsent_messages`.
+//! Recognizes in SQL the rows whose messages are parked or listed in `walpost.unsent_messages`, and those that
+//! are not due yet.
 //!
 //! A mistake has different consequences in each direction. For cleanup, an entry protects every row that it may refer
 //! to, so an entry without a usable [identity](crate::message::identity) protects all rows with its message id. For a
@@ -7,6 +8,7 @@
 use crate::database::state::checkpoint::COMPARABLE;
 use crate::features::evidence::InspectedOutbox;
 use crate::message::outbox::{Field, FieldReader};
+use crate::names::quote_ident;
 use crate::names::quote_literal;
 use crate::sql::fill;
 
@@ -80,6 +82,22 @@ impl InspectedOutbox {
             kinds,
             &[("comparable", &COMPARABLE.to_string()), ("is_exempt", is_exempt)],
         )
+    }
+
+    /// Returns an SQL condition that is true if the row waits for its due time.
+    pub(crate) fn is_waiting(&self) -> String {
+        self.waiting_entry("").map_or("false".to_owned(), |query| format!("EXISTS {query}"))
+    }
+
+    /// Returns a subquery with this select list for the row's entry in `walpost.waiting_rows`, if it can have one.
+    pub(super) fn waiting_entry(&self, select_list: &str) -> Option<String> {
+        if !self.may_have_waiting_rows {
+            return None;
+        }
+        let texts = self.identity.columns.iter().map(|column| format!("format('%s', {})", quote_ident(&column.name)));
+        let key = format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "));
+        let words = [("row_key", &*key), ("outbox_oid", &format!("{}::oid", self.table.oid))];
+        Some(format!("(SELECT {select_list} {})", fill(statement!(waiting_rows, entry), &words)))
     }
 
     /// Returns a query for whether there is any message of these kinds.

@@ -2,17 +2,15 @@
 //! a table that cannot be read quickly is assumed to have none.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
 
 use crate::config::{AfterPublish, Outbox, Table};
 use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
-use crate::database::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::database::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
 use crate::database::rows::newest_rows;
 use crate::database::state::{interval, pre_slot_rows, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::features::predecessor::poller::infer_marks::{WAITING, status_column};
-use crate::message::outbox::{Field, Mapping, QuotedBytes, is_ahead, is_schedule, plain_name};
+use crate::message::outbox::{QuotedBytes, plain_name};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::{Client, QueryError, query};
@@ -169,7 +167,6 @@ pub(crate) async fn unmarked_rows(client: &Client, outbox: &Outbox) -> Option<Di
 /// The columns by which a polling relay decides when to send a row, as indexes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetryColumns {
-    pub due: Option<usize>,
     /// The number of failed attempts.
     pub attempts: Option<usize>,
     /// The time at which the relay gave up.
@@ -179,7 +176,7 @@ pub(crate) struct RetryColumns {
 }
 
 impl RetryColumns {
-    pub(crate) fn of(table: &TableFacts, mapping: &Mapping) -> RetryColumns {
+    pub(crate) fn of(table: &TableFacts) -> RetryColumns {
         const ATTEMPTS: [&str; 10] = [
             "attempt",
             "retry",
@@ -195,10 +192,7 @@ impl RetryColumns {
         const FAILED_AT: [&str; 4] = ["failedat", "deadat", "deadletteredat", "abandonedat"];
         const ERROR: [&str; 4] = ["lasterror", "error", "errormessage", "failurereason"];
         let named = |names: &[&str]| table.columns.iter().position(|it| names.contains(&&*plain_name(&it.name)));
-        let mark = mapping.mark().map(|mark| &mark.column);
-        let schedule = table.columns.iter().position(|it| is_schedule(&it.name) && Some(&it.name) != mark);
         RetryColumns {
-            due: mapping.column(Field::AvailableAt).or(schedule),
             attempts: named(&ATTEMPTS).filter(|index| INTEGERS.contains(&table.columns[*index].value_type_oid)),
             failed_at: named(&FAILED_AT),
             error: named(&ERROR),
@@ -209,9 +203,6 @@ impl RetryColumns {
 /// The numbers of unmarked rows that a polling relay may be holding back, and that a backfill publishes at once.
 #[derive(Debug, Default)]
 pub(crate) struct IneligibleRows {
-    due_column: String,
-    /// The rows that are not yet due, and have not failed.
-    pub scheduled: u64,
     /// The rows that wait for another attempt, or that the relay has given up on.
     failed: u64,
     /// The columns that show these failures.
@@ -227,7 +218,7 @@ impl IneligibleRows {
         if mark.is_none() && !pre_slot_rows::is_queue(table, facts) {
             return None;
         }
-        let RetryColumns { due, attempts, failed_at, error } = RetryColumns::of(facts, &mapping);
+        let RetryColumns { attempts, failed_at, error } = RetryColumns::of(facts);
         let name = |index: usize| quote_ident(&facts.columns[index].name);
         let failures = [
             attempts.map(|index| name(index) + " > 0"),
@@ -236,7 +227,6 @@ impl IneligibleRows {
         ];
         let failure_columns = [attempts, failed_at, error].into_iter().flatten().map(name).collect();
         let has_failed = Vec::from_iter(failures.into_iter().flatten().chain(["false".to_owned()])).join(" OR ");
-        let due_column = due.map_or("NULL".to_owned(), name);
         let status = match mark {
             Some(mark) if mark.is_status() => quote_ident(&mark.column),
             _ => status_column(facts).map_or("NULL".to_owned(), |column| quote_ident(&column.name)),
@@ -245,24 +235,21 @@ impl IneligibleRows {
         let is_unmarked = format!("{} IS NULL AND ({filter})", mark.map_or("NULL", |mark| &mark.value));
         let table_name = facts.sql();
         let words = [
-            ("row_due", &*due_column),
-            ("has_failed", &has_failed),
+            ("has_failed", &*has_failed),
             ("row_status", &status),
             ("outbox_messages", &table_name),
             ("is_unmarked", &is_unmarked),
         ];
         let statement = fill(statement!(polling_relay, unmarked), &words);
-        let groups: Vec<(Option<String>, bool, Option<String>, i64)> = query::read(client, &table_name)
+        let groups: Vec<(bool, Option<String>, i64)> = query::read(client, &table_name)
             .all_with("SET LOCAL statement_timeout = '10s'", &statement, &[])
             .await
             .ok()?;
-        let mut ineligible = IneligibleRows { due_column, failure_columns, ..IneligibleRows::default() };
-        for (due, has_failed, status, rows) in groups {
+        let mut ineligible = IneligibleRows { failure_columns, ..IneligibleRows::default() };
+        for (has_failed, status, rows) in groups {
             let rows = rows.unsigned_abs();
             if has_failed {
                 ineligible.failed += rows;
-            } else if due.is_some_and(|due| is_ahead(due.as_bytes(), SystemTime::now())) {
-                ineligible.scheduled += rows;
             }
             if let Some(status) = status {
                 *ineligible.statuses.entry(status).or_default() += rows;
@@ -286,11 +273,5 @@ impl IneligibleRows {
             format!("the status is {} for {}", QuotedBytes(status.as_bytes()), counted(*rows, "unmarked row"))
         }));
         kinds.into_iter().map(|kind| Diagnosis::new(kind + ", which the backfill publishes at once", remedy)).collect()
-    }
-
-    /// Describes the scheduled rows, if there are any.
-    pub(crate) fn schedule(&self) -> Option<Diagnosis> {
-        let reason = format!("{} lies in the future for {}", self.due_column, counted(self.scheduled, "unmarked row"));
-        (self.scheduled > 0).then(|| Diagnosis::new(reason, INSERT_WHEN_DUE))
     }
 }

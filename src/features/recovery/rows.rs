@@ -271,6 +271,7 @@ impl TableToRead<'_> {
             is_covered: is_covered.as_deref(),
             is_earlier: rewritten_history::condition(outbox, self.columns, self.gap()).as_deref(),
             is_given_up: is_given_up(client, table, outbox, is_late_backfill).await?.as_deref(),
+            is_waiting: outbox.may_have_waiting_rows.then(|| outbox.is_waiting()).as_deref(),
             has_no_receipt: &outbox.has_no_receipt(client).await?,
         });
         Ok((selection, risk.inserted_by))

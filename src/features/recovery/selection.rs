@@ -43,6 +43,8 @@ pub(super) struct SelectionFacts<'a> {
     /// The row's message was discarded or, for a late backfill, withheld. `None` if there is no such message.
     pub is_given_up: Option<&'a str>,
     pub has_no_receipt: &'a str,
+    /// The row is listed as not due yet, so the relay releases it.
+    pub is_waiting: Option<&'a str>,
 }
 
 /// The result of [`select`]. Each string is an SQL condition on a row.
@@ -102,6 +104,7 @@ pub(super) fn select(given: &SelectionFacts<'_>) -> Selection {
     allowed.extend(filter);
     let at_risk = all(wanted.iter().chain(&allowed));
     allowed.extend(given.is_left_to_slot.map(not));
+    allowed.extend(given.is_waiting.map(|is_waiting| format!("NOT {is_waiting}")));
     if given.is_late_backfill {
         allowed.push(has_no_receipt.clone());
     }

@@ -36,6 +36,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
             let (added, flushed) = store.park(client, &batch).await?;
             self.on_parked(added, flushed);
         }
+        while let Some(rows) = self.next_waiting_rows() {
+            let flushed = store.list(client, &rows).await?.map_err(PublishError::Stopped)?;
+            self.on_listed(flushed);
+        }
         Ok(())
     }
 

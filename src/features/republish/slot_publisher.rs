@@ -97,7 +97,7 @@ impl SlotPublisher<'_> {
                     SourceEvent::Begin { final_lsn, commit_time, xid } => {
                         debug_assert!((section.from..section.to).contains(&final_lsn), "a commit is in the section");
                         publisher.begin(final_lsn, commit_time);
-                        mapper.begin(xid);
+                        mapper.begin(xid, commit_time);
                         next_row = StreamPosition { commit_lsn: final_lsn, ordinal: first_ordinal };
                     }
                     SourceEvent::Row(row) => {

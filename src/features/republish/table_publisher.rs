@@ -7,15 +7,19 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::config::{Outbox, Settings};
+use crate::database::catalog;
 use crate::database::rows::reader::{TableReader, TableRow};
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
 use crate::features::evidence::last_row::{self, LastRowWatch};
 use crate::features::republish::PublishError;
 use crate::kafka::KafkaSink;
-use crate::message::outbox::is_ahead;
+use crate::message::identity::RowKey;
+use crate::message::outbox::Field;
+use crate::message::outbox::{Due, Moment};
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::names::TableName;
 use crate::parking;
@@ -27,6 +31,7 @@ use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
 use crate::status::Telemetry;
+use crate::stream::publisher::cannot_wait;
 use crate::stream::publisher::{PoisonRow, Publisher, PublisherMode};
 use crate::stream::window::gate::RecordGate;
 use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
@@ -53,6 +58,7 @@ enum TableRowRouting {
     WaitsWithTable {
         message_id: Bytes,
     },
+    NotDue(RowKey, Due),
     LeftOut,
     /// The row is left out because its message is parked, but that message has no receipt yet.
     LacksReceipt {
@@ -162,6 +168,7 @@ impl<'a> TablePublisher<'a> {
         source: &mut ValidatedTable<'_>,
         reader: &mut TableReader,
     ) -> Result<(), ConnectError> {
+        self.find_moment(source).await;
         let mut tally = self.take_tally(source);
         let mut parking = take(&mut self.parking);
         let queues = &mut parking.queues;
@@ -179,7 +186,7 @@ impl<'a> TablePublisher<'a> {
                         tally.first_unsendable.get_or_insert_with(|| poison.to_string());
                     }
                     TableRowRouting::WaitsWithTable { .. } => tally.waiting += 1,
-                    TableRowRouting::LacksReceipt { .. } | TableRowRouting::LeftOut => {}
+                    TableRowRouting::NotDue(..) | TableRowRouting::LacksReceipt { .. } | TableRowRouting::LeftOut => {}
                 }
             }
         }
@@ -194,6 +201,7 @@ impl<'a> TablePublisher<'a> {
         reader: &mut TableReader,
         sink: &mut KafkaSink,
     ) -> Result<(), PublishError> {
+        self.find_moment(source).await;
         let mut tally = self.take_tally(source);
         let recovering_relay = self.telemetry.filter(|_| self.origin == TableReadingCommand::Recover);
         tally.latencies = recovering_relay.map(|relay| latency::RowLatencies::new(relay.recovery_began()));
@@ -267,6 +275,25 @@ impl<'a> TablePublisher<'a> {
         }
     }
 
+    /// Determines the moment with which due times are compared. It must be close to that of the reader's snapshot, because
+    /// the application can cancel a row until it is due. Without an offset, the relay determines one later.
+    async fn find_moment(&self, source: &mut ValidatedTable<'_>) {
+        // A replay has no store, and selects no row that is waiting.
+        let Some((parking_client, _)) = &self.store else { return };
+        if source.layout.mapping.found(Field::AvailableAt).is_none() {
+            return;
+        }
+        // The connection that parks the rows of a gap is inside a transaction.
+        let client = self.receipts.as_ref().map_or(*parking_client, |(client, ..)| *client);
+        let now_ms = Timestamp::now().as_millisecond() + catalog::clock_ahead_ms(client).await.unwrap_or(0);
+        let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms.unsigned_abs());
+        let mut utc_offset = None;
+        if let Some(query) = &source.offset_query {
+            utc_offset = query.run(client).await.ok();
+        }
+        source.layout.moment = Some(Moment::Read { now, utc_offset });
+    }
+
     async fn write_receipts(&mut self) -> Result<(), QueryError> {
         let Some((client, store, _)) = &self.receipts else { return Ok(()) };
         let settled = store.queue.take_settled();
@@ -303,6 +330,7 @@ impl<'a> TablePublisher<'a> {
                 publisher.park_with_table(&read.row, position, Some(&message_id), ParkingCause::Waiting)
             }
             TableRowRouting::LacksReceipt { parked_as } => publisher.issue_parked_receipt(&read.row, parked_as),
+            TableRowRouting::NotDue(key, due) => publisher.list(key, due, position),
             TableRowRouting::LeftOut => {}
         }
     }
@@ -326,7 +354,7 @@ impl<'a> TablePublisher<'a> {
             let id = layout.id_column.and_then(|column| row.text(column));
             String::from_utf8_lossy(id.as_deref().unwrap_or(default)).into_owned()
         };
-        let message = layout.mapping.message(row);
+        let mut message = layout.mapping.message(row);
         let id = message
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
@@ -341,6 +369,13 @@ impl<'a> TablePublisher<'a> {
             tally.parked += 1;
             return missing_receipt
                 .map_or(TableRowRouting::LeftOut, |parked_as| TableRowRouting::LacksReceipt { parked_as });
+        }
+        if let Some(due) = layout.moment.and_then(|moment| layout.mapping.due(row, moment)) {
+            if let Some(key) = layout.key(row) {
+                tally.not_due += 1;
+                return TableRowRouting::NotDue(key, due);
+            }
+            message = Err(cannot_wait());
         }
         if queues.has(&layout.scope) {
             return TableRowRouting::WaitsWithTable { message_id: id };
@@ -369,8 +404,6 @@ impl<'a> TablePublisher<'a> {
                 tally.first_id.get_or_insert_with(|| id.clone());
                 tally.rows += 1;
                 tally.marked += u64::from(*marked);
-                tally.early +=
-                    u64::from(message.available_at.as_deref().is_some_and(|at| is_ahead(at, SystemTime::now())));
                 *tally.topic(&record.topic) += 1;
             }
         }

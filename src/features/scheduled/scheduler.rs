@@ -1,4 +1,4 @@
-//! Releases scheduled events, on a connection of its own so that checkpoints never wait for it.
+//! Releases due events, on a connection of its own so that checkpoints never wait for it.
 //!
 //! Rows must be released only while this relay streams, because a first `setup` or an accepted gap skips whatever the
 //! outbox has received before. The task therefore ends with the session.
@@ -9,15 +9,17 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::waiting::served_tables;
+use super::{APPLICATION_NAME, BATCH_PAUSE, DueEvents, cannot_release, late_row};
 use crate::config::{Outbox, Settings};
 use crate::database::catalog::TableFacts;
-use crate::database::catalog::scheduled::{self, CatalogEntry, ScheduledTable};
+use crate::database::catalog::scheduled::{self, CatalogEntry};
 use crate::database::state::checkpoint;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
-use crate::features::scheduled::{APPLICATION_NAME, BATCH_PAUSE, WaitingRows};
+use crate::parking::waiting_rows;
 use crate::postgres::query::within;
-use crate::postgres::{Client, Connector, ErrorKind, QueryError, SqlSession};
-use crate::status::{ScheduledStatus, State, Telemetry, WarningKind};
+use crate::postgres::{Client, Connector, QueryError, SqlSession};
+use crate::status::{State, Telemetry, WarningKind};
 
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 /// The interval at which the waiting rows are counted for the status.
@@ -25,18 +27,28 @@ const COUNT_EVERY: Duration = Duration::from_secs(5);
 /// After this time, the connection is replaced. It allows for a batch of large payloads.
 const RELEASE_WITHIN: Duration = Duration::from_secs(60);
 
-/// Runs the releasing task while the outbox has a scheduled table. Dropping it ends the task.
+/// Runs the releasing task while the outbox has a place in which events can wait. Dropping it ends the task.
 pub(crate) struct Scheduler {
     connector: Connector,
     telemetry: Arc<Telemetry>,
     running: Option<RunningTask>,
+    /// Whether `walpost.waiting_rows` exists, or `None` before the first poll.
+    has_waiting_table: Option<bool>,
     /// The search for an orphaned table is costly, so it is repeated only while it finds one.
     may_have_orphan: bool,
 }
 
+/// The facts that a task depends on. It is replaced when they change.
+#[derive(Default, PartialEq)]
+struct TaskInputs {
+    scheduled: Option<CatalogEntry>,
+    /// The tables whose rows can wait.
+    tables: Vec<u32>,
+}
+
 struct RunningTask {
-    entry: CatalogEntry,
-    table_name: String,
+    inputs: TaskInputs,
+    scheduled_name: Option<String>,
     handle: JoinHandle<()>,
 }
 
@@ -48,42 +60,61 @@ impl Drop for RunningTask {
 
 impl Scheduler {
     pub(crate) fn new(connector: Connector, telemetry: Arc<Telemetry>) -> Scheduler {
-        Scheduler { connector, telemetry, running: None, may_have_orphan: true }
+        Scheduler { connector, telemetry, running: None, has_waiting_table: None, may_have_orphan: true }
     }
 
-    /// Looks the table up in the catalog, and starts, replaces or ends the task accordingly.
+    /// Reads the catalog, and starts, replaces or ends the task accordingly.
     pub(crate) async fn poll(
         &mut self,
         client: &Client,
         outbox: &Outbox,
         recorded: &TableFacts,
     ) -> Result<(), QueryError> {
-        let outbox_oid = scheduled::streamed_outbox_oid(outbox, recorded);
-        let Some(entry) = CatalogEntry::read(client, outbox_oid).await? else {
-            if let Some(ended) = self.running.take() {
+        let inputs = self.read_inputs(client, outbox, recorded).await?;
+        if let Some(outdated) = self.running.take_if(|running| running.inputs != inputs) {
+            self.telemetry.scheduled(None);
+            if let (Some(name), None) = (&outdated.scheduled_name, &inputs.scheduled) {
                 tracing::warn!(
-                    "scheduled events are no longer released, because {} or its outbox was dropped or renamed",
-                    ended.table_name
+                    "scheduled events are no longer released, because {name} or its outbox was dropped or renamed"
                 );
                 self.may_have_orphan = true;
-                self.telemetry.update(|status| status.scheduled = None);
             }
-            return self.report_orphan(client).await;
-        };
-        if self.running.as_ref().is_some_and(|running| running.entry == entry) {
+        }
+        if inputs.scheduled.is_none() {
+            self.report_orphan(client).await?;
+        }
+        if self.running.is_some() || inputs == TaskInputs::default() {
             return Ok(());
         }
-        let Some(table) = ScheduledTable::find(client, outbox, outbox_oid).await? else { return Ok(()) };
-        tracing::info!("releasing the scheduled events of {}", table.name);
-        let table_name = table.name.clone();
+        let Some(events) = DueEvents::find(client, outbox, recorded).await? else { return Ok(()) };
+        let scheduled_name = events.scheduled.as_ref().map(|table| table.name.clone());
+        if let Some(name) = &scheduled_name {
+            tracing::info!("releasing the scheduled events of {name}");
+        }
         let task = ReleaseTask {
             connector: self.connector.clone(),
             telemetry: self.telemetry.clone(),
             settings: outbox.settings(),
-            table,
+            events,
         };
-        self.running = Some(RunningTask { entry, table_name, handle: tokio::spawn(task.run()) });
+        self.running = Some(RunningTask { inputs, scheduled_name, handle: tokio::spawn(task.run()) });
         Ok(())
+    }
+
+    async fn read_inputs(
+        &mut self,
+        client: &Client,
+        outbox: &Outbox,
+        recorded: &TableFacts,
+    ) -> Result<TaskInputs, QueryError> {
+        let scheduled = CatalogEntry::read(client, scheduled::streamed_outbox_oid(outbox, recorded)).await?;
+        // A relay with a due column does not start without the table, but a table with such a column can join later.
+        let may_appear = self.has_waiting_table == Some(false) && outbox.kind().tables_can_change();
+        if self.has_waiting_table.is_none() || may_appear {
+            self.has_waiting_table = Some(waiting_rows::exists(client).await?);
+        }
+        let tables = if self.has_waiting_table == Some(true) { served_tables(outbox, recorded) } else { Vec::new() };
+        Ok(TaskInputs { scheduled, tables })
     }
 
     async fn report_orphan(&mut self, client: &Client) -> Result<(), QueryError> {
@@ -102,18 +133,19 @@ struct ReleaseTask {
     connector: Connector,
     telemetry: Arc<Telemetry>,
     settings: Arc<Settings>,
-    table: ScheduledTable,
+    events: DueEvents,
 }
 
 impl ReleaseTask {
-    async fn run(self) {
+    async fn run(mut self) {
         loop {
             match self.connect().await {
                 Ok(session) => {
                     let mut count_at = Instant::now();
                     while let Some(pause) = self.release(&session).await {
                         if Instant::now() >= count_at {
-                            self.count_rows(&session).await;
+                            // A failure is not reported, because it also affects the release.
+                            self.telemetry.scheduled(within(self.events.count(&session)).await.ok());
                             count_at = Instant::now() + COUNT_EVERY;
                         }
                         sleep(pause).await;
@@ -125,56 +157,69 @@ impl ReleaseTask {
         }
     }
 
+    fn cannot_release(&self, cause: &str, remedy: impl Into<String>) -> Diagnosis {
+        cannot_release(self.events.scheduled.as_ref().map_or("the outbox", |table| &table.name), cause, remedy)
+    }
+
     async fn connect(&self) -> Result<SqlSession, Diagnosis> {
         let connected = self.connector.sql(APPLICATION_NAME).await;
-        let session = connected.map_err(|error| self.table.cannot_release(&error.text(), error.remedy()))?;
+        let session = connected.map_err(|error| self.cannot_release(&error.text(), error.remedy()))?;
         // Postgres streams a transaction only once it is flushed, so an asynchronous commit would delay the events.
         let durable = within(checkpoint::make_durable(&session, self.settings.postgres.wait_until_visible)).await;
-        durable.map_err(|error| self.table.failed_call(&error))?;
+        durable.map_err(|error| self.cannot_release(&error.text(), "the rows wait until the cause is fixed"))?;
         Ok(session)
     }
 
-    /// Releases one batch. Returns the pause before the next one, or `None` if the connection must be replaced.
-    async fn release(&self, session: &SqlSession) -> Option<Duration> {
+    /// Releases one batch of each table. Returns the pause before the next round, or `None` if the connection must be
+    /// replaced.
+    async fn release(&mut self, session: &SqlSession) -> Option<Duration> {
         if matches!(self.telemetry.status().state, State::Stopped | State::Draining) {
             return Some(RELEASE_EVERY);
         }
-        let call = self.table.release(session, Some(&self.settings.postgres.slot));
-        let Ok(result) = timeout(RELEASE_WITHIN, call).await else {
+        let mut problems = Vec::new();
+        let Ok(pause) = timeout(RELEASE_WITHIN, self.release_batches(session, &mut problems)).await else {
             let cause = format!("the call took longer than {} s", RELEASE_WITHIN.as_secs());
             let remedy = format!("see in pg_stat_activity what the connection {APPLICATION_NAME:?} is waiting for");
-            self.warn(&self.table.cannot_release(&cause, remedy));
+            self.warn(&self.cannot_release(&cause, remedy));
             return None;
         };
-        match result {
-            Ok(batch) => {
-                if batch.leaves_late_row() {
-                    self.warn(&self.table.late_row());
-                }
-                Some(if batch.was_full { BATCH_PAUSE } else { RELEASE_EVERY })
-            }
-            // A lost connection deserves a warning only if it cannot be replaced.
-            Err(error) if session.is_closed() || error.kind() == Some(ErrorKind::ShuttingDown) => None,
-            Err(error) => {
-                self.warn(&self.table.failed_release(session, &error).await);
-                Some(RELEASE_EVERY)
-            }
+        // A lost connection deserves a warning only if it cannot be replaced.
+        if !problems.is_empty() && !matches!(timeout(RELEASE_WITHIN, session.batch_execute("")).await, Ok(Ok(()))) {
+            return None;
         }
+        if let Some(problem) = problems.first() {
+            self.warn(problem);
+        }
+        Some(pause)
     }
 
-    /// A failure is not reported, because it also affects the release.
-    async fn count_rows(&self, session: &SqlSession) {
-        let waiting = within(self.table.waiting_rows(session)).await.ok();
-        self.telemetry.update(|status| status.scheduled = waiting.map(ScheduledStatus::from));
+    async fn release_batches(&mut self, session: &SqlSession, problems: &mut Vec<Diagnosis>) -> Duration {
+        let slot = Some(&*self.settings.postgres.slot);
+        let mut was_full = false;
+        let mut pause = RELEASE_EVERY;
+        if let Some(table) = &self.events.scheduled {
+            match table.release(session, slot).await {
+                Ok(batch) => {
+                    problems.extend(batch.leaves_late_row().then(|| late_row(&table.name, "that table")));
+                    was_full = batch.was_full;
+                }
+                Err(error) => problems.push(table.failed_release(session, &error).await),
+            }
+        }
+        if let Some(waiting) = &mut self.events.waiting {
+            match waiting.release(session, slot).await {
+                Ok(round) => {
+                    problems.extend(round.failures.into_iter().map(|failure| failure.diagnosis).chain(round.late_rows));
+                    was_full |= round.was_full;
+                    pause = round.next_in.map_or(pause, |next_in| next_in.clamp(BATCH_PAUSE, pause));
+                }
+                Err(error) => problems.push(self.cannot_release(&error.text(), "run `walpost setup` as the owner")),
+            }
+        }
+        if was_full { BATCH_PAUSE } else { pause }
     }
 
     fn warn(&self, problem: &Diagnosis) {
         self.telemetry.warn(WarningKind::ScheduledRows, problem);
-    }
-}
-
-impl From<WaitingRows> for ScheduledStatus {
-    fn from(WaitingRows { count, is_lower_bound, next_at }: WaitingRows) -> ScheduledStatus {
-        ScheduledStatus { events: count, is_lower_bound, next_at }
     }
 }

@@ -1,35 +1,146 @@
-//! Detects rows that are not yet due according to `available_at`, which a polling relay uses to delay them.
+//! Decides whether a row must wait for its due time. This module performs no I/O. Decision 20 has the reasons.
+//!
+//! A row waits if it is due more than two seconds after both its commit and its creation. A column without a zone is read
+//! in the zone of `columns.time_zone`, and otherwise in the one that the row's creation time reveals.
 
+use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use jiff::civil::{DateTime, datetime};
-use jiff::fmt::temporal::DateTimeParser;
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::{Offset, TimeZone};
 
-/// The tolerance allows for clock skew between Postgres and the relay.
-const TOLERANCE: Duration = Duration::from_secs(60);
+use super::column_bytes;
+use crate::config::Columns;
+use crate::pgoutput::Row;
 
-/// Returns whether a timestamp, as Postgres prints it in ISO style and UTC, is more than a minute after `now`. That is
-/// true for `infinity`, and false for text that cannot be parsed.
-pub fn is_ahead(text: &[u8], now: SystemTime) -> bool {
-    // Postgres allows years of up to six digits, but jiff ends at 9999.
-    let year_digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    if text == b"infinity" || matches!(year_digits, 5 | 6) && text.get(year_digits) == Some(&b'-') {
-        return true;
-    }
-    let now = (now + TOLERANCE).duration_since(UNIX_EPOCH).unwrap_or_default();
-    unix_seconds(text).is_some_and(|seconds| seconds > i64::try_from(now.as_secs()).unwrap_or(i64::MAX))
+/// A shorter delay may be due to rounding or to a small difference between two clocks.
+const IGNORED_DELAY: f64 = 2.0;
+/// The application's clock may be this many seconds ahead of the server's.
+const CLOCK_AHEAD_MAX: f64 = 120.0;
+/// The seconds by which a time that was the present when the application wrote it is ahead of the commit.
+const PRESENT: RangeInclusive<f64> = -60.0..=IGNORED_DELAY;
+/// Every zone's offset is a multiple of this many seconds, within [`OFFSETS`].
+const QUARTER_HOUR: f64 = 900.0;
+const OFFSETS: RangeInclusive<i32> = -12 * 3600..=14 * 3600;
+
+/// The moment with which a due time is compared.
+#[derive(Clone, Copy, Debug)]
+pub enum Moment {
+    /// The row was inserted by a transaction that committed at this time.
+    Committed(SystemTime),
+    /// The row was inserted at an unknown time before `now`. `utc_offset` is that of its table, if it is known.
+    Read { now: SystemTime, utc_offset: Option<i32> },
 }
 
-/// Returns whether a row was due more than a minute after its creation. Both times must be in the same zone.
-pub fn is_delayed(due: &[u8], created: &[u8]) -> bool {
-    let created = unix_seconds(created).and_then(|seconds| u64::try_from(seconds).ok());
-    created.is_some_and(|seconds| is_ahead(due, UNIX_EPOCH + Duration::from_secs(seconds)))
+impl Moment {
+    fn seconds(self) -> f64 {
+        let (Moment::Committed(time) | Moment::Read { now: time, .. }) = self;
+        seconds(time)
+    }
+
+    /// Returns whether a row that is due at this time has yet to wait.
+    fn precedes(self, due: f64) -> bool {
+        match self {
+            Moment::Committed(_) => due > self.seconds() + IGNORED_DELAY,
+            Moment::Read { .. } => due > self.seconds(),
+        }
+    }
+}
+
+/// The time for which a row waits.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Due {
+    /// The seconds since 1970, which can be infinite. While the offset is unknown, the row's time is read as UTC.
+    pub at: f64,
+    /// The seconds by which the row's times are ahead of UTC, unless they have a zone or the settings name one.
+    pub utc_offset: Option<i32>,
+}
+
+/// The columns and the zones that determine when the rows of one relation are due.
+#[derive(Clone, Debug)]
+pub(super) struct DueColumn {
+    due: usize,
+    created: Option<usize>,
+    zone: Option<TimeZone>,
+    database_zone: TimeZone,
+}
+
+impl DueColumn {
+    pub(super) fn new(due: usize, created: Option<usize>, columns: &Columns) -> DueColumn {
+        let database_zone = columns.stored.default_zone.trim_start_matches(':');
+        let database_zone = TimeZone::get(database_zone).or_else(|_| TimeZone::posix(database_zone));
+        let zone = columns.time_zone.as_deref().and_then(|name| TimeZone::get(name).ok());
+        DueColumn { due, created, zone, database_zone: database_zone.unwrap_or(TimeZone::UTC) }
+    }
+
+    /// Returns the time for which the row must wait, or `None` if it is an ordinary event.
+    pub(super) fn of(&self, row: &Row, moment: Moment) -> Option<Due> {
+        let due = column_bytes(row, self.due)?;
+        let created = self.created.and_then(|created| column_bytes(row, created));
+        if created == Some(due) {
+            return None;
+        }
+        let created = created.filter(|text| text.len() != "2026-11-30".len() || !text.contains(&b'-'));
+        self.decide(Time::parse(due)?, created.and_then(Time::parse), moment)
+    }
+
+    fn decide(&self, due: Time, created: Option<Time>, moment: Moment) -> Option<Due> {
+        if self.zone.is_none()
+            && let (Time::Local(due), Some(Time::Local(created))) = (due, created)
+        {
+            return self.decide_without_zone(due, created, moment);
+        }
+        let zone = &self.zone.clone().unwrap_or(TimeZone::UTC);
+        let at = due.in_zone(zone);
+        // A creation time that is far ahead was written in another zone.
+        let created = created
+            .map(|created| created.in_zone(zone))
+            .filter(|created| *created <= moment.seconds() + CLOCK_AHEAD_MAX);
+        let is_delayed = created.is_none_or(|created| at > created + IGNORED_DELAY);
+        let is_present_by_default = self.zone.is_none() && self.is_present(due, moment);
+        (is_delayed && moment.precedes(at) && !is_present_by_default).then_some(Due { at, utc_offset: Some(0) })
+    }
+
+    fn decide_without_zone(&self, due: f64, created: f64, moment: Moment) -> Option<Due> {
+        if due <= created + IGNORED_DELAY {
+            return None;
+        }
+        // A backdated creation time would pass for another zone.
+        if self.is_present(Time::Local(due), moment) && !self.is_present(Time::Local(created), moment) {
+            return None;
+        }
+        let utc_offset = match moment {
+            Moment::Committed(_) => Some(utc_offset(created - moment.seconds())),
+            Moment::Read { utc_offset, .. } => utc_offset,
+        };
+        let latest = due - f64::from(utc_offset.unwrap_or(*OFFSETS.start()));
+        let at = due - f64::from(utc_offset.unwrap_or(0));
+        moment.precedes(latest).then_some(Due { at, utc_offset })
+    }
+
+    /// Returns whether a time is that of the commit, in UTC or in the database's zone.
+    fn is_present(&self, time: Time, moment: Moment) -> bool {
+        let is_present_in = |zone: &TimeZone| PRESENT.contains(&(time.in_zone(zone) - moment.seconds()));
+        matches!(moment, Moment::Committed(_)) && (is_present_in(&TimeZone::UTC) || is_present_in(&self.database_zone))
+    }
+}
+
+/// Returns the offset of a zone in which a recent time, read as UTC, is `seconds_ahead` of the present. It returns the
+/// offset of UTC if there is no such zone.
+pub fn utc_offset(seconds_ahead: f64) -> i32 {
+    let offset = (((seconds_ahead - CLOCK_AHEAD_MAX) / QUARTER_HOUR).ceil() * QUARTER_HOUR) as i32;
+    if OFFSETS.contains(&offset) { offset } else { 0 }
+}
+
+/// Returns the time that a timestamp stands for. One without a zone is read as UTC.
+pub fn system_time(text: &[u8]) -> Option<SystemTime> {
+    UNIX_EPOCH.checked_add(Duration::try_from_secs_f64(Time::parse(text)?.in_zone(&TimeZone::UTC)).ok()?)
 }
 
 /// Returns whether a timestamp is more than a day before `now`.
 pub fn is_history(text: &[u8], now: SystemTime) -> bool {
-    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
-    unix_seconds(text).is_some_and(|seconds| seconds < now - 86_400)
+    Time::parse(text).is_some_and(|time| time.in_zone(&TimeZone::UTC) < seconds(now) - 86_400.0)
 }
 
 /// Returns whether a column is named like the time at which a row is due.
@@ -53,63 +164,140 @@ pub fn is_schedule(column: &str) -> bool {
     name == "notbefore" || VERBS.iter().filter_map(|verb| name.strip_prefix(verb)).any(|rest| ENDINGS.contains(&rest))
 }
 
-/// Returns the time that a timestamp stands for, in whole seconds.
-pub fn system_time(text: &[u8]) -> Option<SystemTime> {
-    UNIX_EPOCH.checked_add(Duration::from_secs(u64::try_from(unix_seconds(text)?).ok()?))
+/// A value of a time column, in seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Time {
+    Absolute(f64),
+    /// The time has no zone, and is counted as if it were in UTC.
+    Local(f64),
 }
 
-/// Parses a timestamp such as `2026-11-30 16:00:00`, and ignores any fraction and zone that follow it.
-/// A number counts seconds, milliseconds, microseconds or nanoseconds since 1970, as its size shows.
-fn unix_seconds(text: &[u8]) -> Option<i64> {
-    const UNIX_START: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
-    if let Some(number) = str::from_utf8(text).ok().and_then(|text| text.parse::<i64>().ok()) {
-        return std::iter::successors(Some(number), |number| Some(number / 1000)).find(|it| *it < 100_000_000_000);
+impl Time {
+    /// Parses a time as Postgres prints it in ISO style and UTC. A number counts seconds, milliseconds, microseconds or
+    /// nanoseconds since 1970, as its size shows. Returns `None` for `-infinity` and for the years before Christ.
+    fn parse(text: &[u8]) -> Option<Time> {
+        let text = str::from_utf8(text).ok()?;
+        if let Ok(number) = text.parse::<i64>() {
+            let mut seconds = number as f64;
+            while seconds >= 1e11 {
+                seconds /= 1000.0;
+            }
+            return Some(Time::Absolute(seconds));
+        }
+        // Postgres allows years of up to six digits, but jiff ends at 9999.
+        if text == "infinity" || matches!(text.find('-'), Some(5 | 6)) {
+            return Some(Time::Local(f64::INFINITY));
+        }
+        let in_utc = text.strip_suffix("+00");
+        let time: DateTime = in_utc.unwrap_or(text).parse().ok()?;
+        let seconds = time.duration_since(Offset::UTC.to_datetime(Timestamp::UNIX_EPOCH)).as_secs_f64();
+        Some(if in_utc.is_some() { Time::Absolute(seconds) } else { Time::Local(seconds) })
     }
-    let text = text.get(.."2026-11-30 16:00:00".len()).filter(|text| text[10] == b' ')?;
-    Some(DateTimeParser::new().parse_datetime(text).ok()?.duration_since(UNIX_START).as_secs())
+
+    fn in_zone(self, zone: &TimeZone) -> f64 {
+        let (Time::Absolute(seconds) | Time::Local(seconds)) = self;
+        let offset = || {
+            let as_utc = Timestamp::from_second(seconds as i64).ok()?;
+            let exact = zone.to_timestamp(Offset::UTC.to_datetime(as_utc)).ok()?;
+            Some((as_utc.as_second() - exact.as_second()) as f64)
+        };
+        match self {
+            Time::Absolute(_) => seconds,
+            Time::Local(_) => seconds - offset().unwrap_or(0.0),
+        }
+    }
+}
+
+fn seconds(time: SystemTime) -> f64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
 
-    #[test]
-    fn timestamps_are_parsed_in_postgres_format() {
-        assert_eq!(unix_seconds(b"1970-01-01 00:00:00"), Some(0));
-        assert_eq!(unix_seconds(b"2000-02-29 23:59:59.5+00"), Some(951_868_799));
-        assert_eq!(unix_seconds(b"2026-11-30 16:00:00"), Some(1_796_054_400));
-        assert_eq!(unix_seconds(b"1969-12-31 23:59:59"), Some(-1));
-        assert_eq!(unix_seconds(b"16:00"), None);
+    use super::*;
+    use crate::message::outbox::tests::{relation, row};
+
+    /// 2026-11-30 16:00:00 in UTC.
+    const NOW: u64 = 1_796_054_400;
+
+    fn now() -> SystemTime {
+        UNIX_EPOCH + Duration::from_secs(NOW)
+    }
+
+    /// Returns the seconds that a row waits. A time that begins with two digits and a colon is one of 2026-11-30.
+    fn delay(zones: (Option<&str>, &str), created: &str, due: &str, moment: Moment) -> Option<f64> {
+        let mut columns = Columns { time_zone: zones.0.map(str::to_owned), ..Columns::default() };
+        columns.stored.default_zone = zones.1.to_owned();
+        let whole = |time: &str| if time.find(':') == Some(2) { format!("2026-11-30 {time}") } else { time.to_owned() };
+        let (created, due) = (whole(created), whole(due));
+        let row = row(&relation(&["due", "created"]), &[("due", due.as_bytes()), ("created", created.as_bytes())]);
+        Some(DueColumn::new(0, Some(1), &columns).of(&row, moment)?.at - NOW as f64)
     }
 
     #[test]
-    fn a_row_is_early_only_if_it_is_due_in_more_than_a_minute() {
-        let now = UNIX_EPOCH + Duration::from_secs(1_796_054_400);
-        for (text, ahead) in [
-            ("2026-11-30 16:00:59", false),
-            ("2026-11-30 16:01:01", true),
-            ("2026-11-30 15:00:00+00", false),
-            ("9999-12-31 23:59:59+00", true),
-            ("12026-11-30 16:00:00", true),
-            ("1796054461", true),
-            ("1796054461000", true),
-            ("1796054459000000", false),
-            ("infinity", true),
-            ("-infinity", false),
-            ("", false),
-            ("tomorrow", false),
+    fn a_row_waits_if_it_is_due_after_its_commit_and_its_creation() {
+        for (created, due, expected) in [
+            ("16:00:00", "16:00:00", None),
+            ("16:00:00", "16:00:02", None),
+            ("16:00:00", "16:00:03", Some(3.0)),
+            ("16:00:00+00", "16:00:02.5+00", Some(2.5)),
+            // The application's clock is ahead.
+            ("16:00:40+00", "16:00:41+00", None),
+            ("16:00:40", "16:00:50", Some(50.0)),
+            // The transaction was open for longer than the delay.
+            ("15:55:00", "15:58:00", None),
+            // New York, Kathmandu and Tokyo.
+            ("11:00:00", "11:00:09", Some(9.0)),
+            ("21:45:00", "22:45:00", Some(3600.0)),
+            ("2026-12-01 01:00:00", "2026-12-01 01:00:01", None),
+            ("2026-12-01 01:00:00", "16:00:30+00", Some(30.0)),
+            ("16:00:00", "2026-12-01", Some(8.0 * 3600.0)),
+            ("16:00:00", "1796054461000", Some(61.0)),
+            ("16:00:00", "infinity", Some(f64::INFINITY)),
+            ("16:00:00+00", "12026-11-30 16:00:00+00", Some(f64::INFINITY)),
+            ("16:00:00", "-infinity", None),
+            ("16:00:00", "0044-03-15 12:00:00 BC", None),
         ] {
-            assert_eq!(is_ahead(text.as_bytes(), now), ahead, "{text}");
+            assert_eq!(delay((None, "UTC"), created, due, Moment::Committed(now())), expected, "{created}, {due}");
         }
+    }
+
+    #[test]
+    fn an_ordinary_row_with_a_backdated_creation_does_not_wait() {
+        let commit = Moment::Committed(now());
+        for created in ["15:00:00", "15:53:10", "2026-11-01 09:00:00"] {
+            assert_eq!(delay((None, "UTC"), created, "16:00:00", commit), None);
+            assert_eq!(delay((None, ":Asia/Tokyo"), created, "2026-12-01 01:00:00", commit), None);
+            assert_eq!(delay((Some("Asia/Kathmandu"), "UTC"), created, "21:45:00", commit), None);
+        }
+        // The creation time shows that this application writes UTC, although the due time is the present in Berlin.
+        assert_eq!(delay((None, "Europe/Berlin"), "16:00:00", "17:00:00", commit), Some(3600.0));
+    }
+
+    #[test]
+    fn a_configured_zone_follows_daylight_saving_and_ignores_the_zone_of_the_creation() {
+        let (zones, commit) = ((Some("America/New_York"), "UTC"), Moment::Committed(now()));
+        assert_eq!(delay(zones, "16:00:00", "11:00:09", commit), Some(9.0));
+        assert_eq!(delay(zones, "11:00:00", "2027-06-01 11:00:00", commit), Some(183.0 * 86_400.0 - 3600.0));
+    }
+
+    #[test]
+    fn a_row_from_the_table_waits_unless_it_is_due_in_every_possible_zone() {
+        let read = |utc_offset, due| delay((None, "UTC"), "02:00:00", due, Moment::Read { now: now(), utc_offset });
+        assert_eq!(read(Some(0), "15:00:00"), None);
+        assert_eq!(read(Some(-5 * 3600), "15:00:00"), Some(4.0 * 3600.0));
+        assert_eq!(read(None, "15:00:00"), Some(-3600.0));
+        assert_eq!(read(None, "03:59:00"), None);
     }
 
     proptest! {
         #[test]
         fn no_text_makes_it_panic(text: String, digits in "[0-9]{0,20}-[0-9]{0,20}-[0-9]{0,20} \
                                                            [0-9]{0,4}:[0-9:]{0,9}") {
-            is_ahead(text.as_bytes(), SystemTime::now());
-            is_ahead(digits.as_bytes(), SystemTime::now());
+            delay((Some("Asia/Tokyo"), &text), &text, &digits, Moment::Committed(now()));
+            delay((None, "UTC"), &digits, &text, Moment::Committed(now()));
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::due::{Due, DueColumn, Moment};
 use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, UnresolvedField, VanishedColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
@@ -40,6 +41,7 @@ pub struct Mapping {
     /// See [`Mapping::topic_column`].
     topic_column: Option<FieldReader>,
     mark: Option<PublishedMark>,
+    due: Option<DueColumn>,
     /// Whether each header value is base64, rather than the JSON as a whole.
     headers_are_base64: bool,
     described: TableDescription,
@@ -91,6 +93,7 @@ impl Mapping {
             rows,
             preset_is_set: preset.is_some(),
             mark: None,
+            due: None,
             headers_are_base64: false,
             described: columns.described.clone(),
             validates_json: columns.stored.validates_json,
@@ -175,6 +178,8 @@ impl Mapping {
             return Err(mapping.error(relation, columns, missing));
         }
         mapping.check_absent(relation, columns)?;
+        let created = mapping.column(Field::CreatedAt);
+        mapping.due = mapping.column(Field::AvailableAt).map(|due| DueColumn::new(due, created, columns));
         Ok(mapping)
     }
 
@@ -364,6 +369,12 @@ impl Mapping {
         Some(format!("coalesce({})", ids?.join(", ")))
     }
 
+    /// Returns the time for which a row must wait, or `None` if it is published at once.
+    #[inline]
+    pub fn due(&self, row: &Row, moment: Moment) -> Option<Due> {
+        self.due.as_ref()?.of(row, moment)
+    }
+
     /// Reads the message from a row.
     pub fn message(&self, row: &Row) -> Result<OutboxMessage, PoisonError> {
         let Some(message_id) = self.message_id(row)? else {
@@ -388,7 +399,6 @@ impl Mapping {
             payload: self.bytes(row, Field::Payload)?,
             headers: self.bytes(row, Field::Headers)?,
             created_at: self.text(row, Field::CreatedAt)?,
-            available_at: self.text(row, Field::AvailableAt)?,
             schema_id: self.text(row, Field::SchemaId)?,
             partition: self.text(row, Field::Partition)?,
         })
@@ -406,7 +416,6 @@ impl Mapping {
             payload: None,
             headers: self.bytes(row, Field::Headers).ok().flatten(),
             created_at: text(Field::CreatedAt),
-            available_at: text(Field::AvailableAt),
             schema_id: text(Field::SchemaId),
             partition: text(Field::Partition),
         }

@@ -13,6 +13,7 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::names::TableName;
 use crate::parking::messages::{ActionableMessage, ParkedSize, RequestWatch, RetryBatchResults};
 use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::parking::waiting_rows::WaitingRow;
 use crate::parking::{self, vanished_row};
 use crate::postgres::query::within;
 use crate::postgres::{Connector, QueryError, SqlSession};
@@ -133,6 +134,10 @@ impl ControlDatabase for PostgresControl {
             Err(error @ QueryError::Superseded(_)) => Ok(Err(CheckpointLost(error.text()))),
             parked => Ok(Ok(parked?)),
         }
+    }
+
+    async fn list(&self, session: &SqlSession, rows: &[WaitingRow]) -> Answer<Result<Lsn, Diagnosis>> {
+        Ok(within(self.context.parked.list(session, rows)).await?)
     }
 
     async fn resolved(&mut self, session: &SqlSession, skipped_topics: &[String]) -> Answer<Vec<ActionableMessage>> {

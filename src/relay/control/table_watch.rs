@@ -7,10 +7,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::config::{AfterPublish, Outbox, Table, TableState};
-use crate::database::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::database::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
 use crate::database::state::interval;
-use crate::diagnosis::Diagnosis;
 use crate::features::predecessor::poller::{MarkProbe, still_running};
 use crate::message::outbox::Field;
 use crate::postgres::{Client, QueryError, query};
@@ -25,8 +23,6 @@ pub(crate) struct TableWatch {
     tables: Vec<WatchedTable>,
     next_poll: Instant,
     telemetry: Arc<Telemetry>,
-    /// The number of rows that were published before they were due, at the previous poll.
-    early_rows: u64,
     /// The number of rows that all tables had received at the previous call of [`TableWatch::may_have_new_events`].
     inserted_rows: Option<i64>,
 }
@@ -56,9 +52,7 @@ impl TableWatch {
         policies: &[Arc<ReceiptPolicy>],
         telemetry: Arc<Telemetry>,
     ) -> TableWatch {
-        let early_rows = telemetry.metrics.messages_early.get();
-        let mut watch =
-            TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, early_rows, inserted_rows: None };
+        let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, inserted_rows: None };
         watch.update(outbox, tables, policies);
         watch
     }
@@ -138,11 +132,6 @@ impl TableWatch {
 
     pub(super) async fn poll(&mut self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
-        let early_rows = self.telemetry.metrics.messages_early.get();
-        if early_rows > std::mem::replace(&mut self.early_rows, early_rows) {
-            let warning = Diagnosis::new("rows were published before their available_at", INSERT_WHEN_DUE);
-            self.telemetry.show_warning(WarningKind::EarlyRows, &warning);
-        }
         table.check_updates(client, &self.telemetry).await?;
         if table.kind == RelationKind::Partitioned {
             table.check_partitions(client, outbox.postgres.outbox_name()).await?;

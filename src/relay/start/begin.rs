@@ -8,7 +8,6 @@ use super::blocked::{RETRIES, transient};
 use super::queues::SlowStart;
 use super::{SessionStarter, StartBlocked, StartPlan};
 use crate::config::TableState;
-use crate::database::catalog::scheduled::{self, ScheduledTable};
 use crate::database::catalog::{self, Inspection, TableFacts, synchronous};
 use crate::database::state::checkpoint::{self, CheckpointWriter};
 use crate::database::state::owner;
@@ -17,6 +16,7 @@ use crate::database::state::table_list::{self, Watches};
 use crate::features::joining::joiner::Joiner;
 use crate::features::phantoms::TopicNoteWriter;
 use crate::features::predecessor::debezium::connector_watch::ConnectorWatch;
+use crate::features::scheduled::DueEvents;
 use crate::features::scheduled::scheduler::Scheduler;
 use crate::parking::gaps::{self, Gap};
 use crate::parking::messages::ParkedStore;
@@ -179,10 +179,9 @@ impl SessionStarter {
         })
     }
 
-    /// Finds the table of scheduled events and the last position, for a run that ends by itself.
+    /// Finds the places of waiting events and the last position, for a run that ends by itself.
     async fn determine_end(&mut self, control: &SqlSession, recorded: &TableFacts) -> Result<(), QueryError> {
-        let outbox_oid = scheduled::streamed_outbox_oid(&self.outbox, recorded);
-        self.scheduled_table = ScheduledTable::find(control, &self.outbox, outbox_oid).await?;
+        self.due_events = DueEvents::find(control, &self.outbox, recorded).await?.map(Box::new);
         if self.goal.until.is_none() {
             // After the checkpoint's own commit, everything that was committed before is on disk, below this position.
             self.goal.until = Some(catalog::identity(control).await?.flush_lsn);

@@ -6,6 +6,8 @@ use tokio::time::{Instant, sleep};
 
 use super::blocked::{StartBlocked, misconfigured};
 use crate::config::Outbox;
+use crate::database::catalog::InspectedTable;
+use crate::database::catalog::due_column::{self, Installation};
 use crate::database::catalog::{Inspection, RelationKind, columns, exposure, slot};
 use crate::diagnosis::ErrorChainText as _;
 use crate::postgres::{QueryError, SqlSession};
@@ -39,6 +41,17 @@ pub(super) async fn check_messages(
         Some(problem) => Err(StartBlocked::Misconfigured(problem)),
         None => Ok(()),
     }
+}
+
+/// Checks that the future rows of each table can wait. This runs no statement unless a table has a due column.
+pub(super) async fn check_due_columns(client: &SqlSession, tables: &[InspectedTable]) -> Result<(), StartBlocked> {
+    let with_due_column = Vec::from_iter(tables.iter().filter(|it| due_column::is_mapped(&it.table, &it.facts)));
+    let Some(first) = with_due_column.first() else { return Ok(()) };
+    let mut problem = with_due_column.iter().find_map(|it| due_column::unusable(&it.table, &it.facts));
+    if problem.is_none() {
+        problem = Installation::read(client).await?.problem(&first.facts.sql());
+    }
+    problem.map_or(Ok(()), |problem| Err(StartBlocked::Misconfigured(problem)))
 }
 
 /// Waits for the walsender of the relay's previous session to exit, so that it is not mistaken for another relay's.

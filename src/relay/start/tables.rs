@@ -3,6 +3,7 @@
 use super::{SessionStarter, StartBlocked, StartWarning};
 use crate::config::{Outbox, TableState};
 use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
+use crate::database::catalog::due_column;
 use crate::database::catalog::{self, InspectedTable, Inspection, columns};
 use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::database::state::table_list::Watches;
@@ -34,7 +35,7 @@ impl SessionStarter {
             let relation = facts.relation();
             columns::warnings(table, facts)
                 .into_iter()
-                .chain(columns::unchecked_schedule(table, facts))
+                .chain(due_column::undecided(table, facts))
                 .chain(facts.unpublished_partitions())
                 .for_each(|warning| tracing::warn!("{warning}"));
             Mapping::unused_columns(&relation, table).iter().for_each(|note| tracing::info!("{note}"));

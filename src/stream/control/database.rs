@@ -12,6 +12,7 @@ use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::names::TableName;
 use crate::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
 use crate::parking::queues::{OrderingScope, ParkedMessage};
+use crate::parking::waiting_rows::WaitingRow;
 use crate::postgres::{ErrorKind, QueryError};
 use crate::units::Lsn;
 
@@ -99,6 +100,8 @@ pub trait ControlDatabase {
         connection: &Self::Connection,
         messages: &[ParkedMessage],
     ) -> Answer<Result<(ParkedSize, Lsn), CheckpointLost>>;
+    /// Returns a position after the commit that has listed the rows, or else why they cannot be listed.
+    async fn list(&self, connection: &Self::Connection, rows: &[WaitingRow]) -> Answer<Result<Lsn, Diagnosis>>;
     async fn resolved(
         &mut self,
         connection: &Self::Connection,

@@ -294,6 +294,10 @@ impl<D: ControlDatabase> ControlWorker<D> {
     ) -> Result<ParkingAnswer, ConnectionEnd> {
         match request {
             ParkingRequest::Park(messages) => self.park(connection, messages).await,
+            ParkingRequest::List(rows) => match self.database.list(connection, rows).await? {
+                Ok(flushed) => Ok(ParkingAnswer::Listed { flushed }),
+                Err(objection) => Ok(ParkingAnswer::Refused(objection)),
+            },
             ParkingRequest::Find { skipped_topics } => {
                 let messages = self.database.resolved(connection, skipped_topics).await?;
                 if messages.iter().any(|message| message.is_gap(gaps::CLOSED)) {

@@ -64,6 +64,10 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 self.on_parked(added, flushed);
                 false
             }
+            ParkingAnswer::Listed { flushed } => {
+                self.on_listed(flushed);
+                false
+            }
             ParkingAnswer::Refused(objection) => {
                 self.on_not_parked(objection);
                 false
@@ -93,7 +97,12 @@ impl<O: PublishObserver> Publisher<'_, O> {
     fn on_found(&mut self, messages: Vec<ActionableMessage>, tables: CurrentTables<'_>, now: Instant) {
         let mut records = None;
         if self.stopped.is_none() {
-            records = Some(RetryRecords { outbox: self.outbox, router: self.router, tables });
+            records = Some(RetryRecords {
+                outbox: self.outbox,
+                router: self.router,
+                tables,
+                receipts: &mut self.window.receipts,
+            });
         }
         let skipped_rows = self.retries.on_found(messages, records, self.window.sink, &mut self.parking, now);
         for _ in 0..skipped_rows {

@@ -12,9 +12,16 @@ use crate::postgres::replication::stream::Transport;
 use crate::stream::control::database::{Observation, SynchronousStandbys};
 use crate::stream::control::{ListChange, TableNews, TransactionAnswer};
 use crate::stream::publisher::parked_retries::CurrentTables;
+use crate::units::Lsn;
 
 impl<S: Transport> Session<'_, S> {
-    pub(super) fn on_parking(&mut self, answer: ParkingAnswer, now: Instant) {
+    pub(super) fn on_parking(&mut self, mut answer: ParkingAnswer, now: Instant) {
+        // A session with a cutoff never reads the commit that has listed the rows.
+        if self.read_state.goal.ends_before.is_some()
+            && let ParkingAnswer::Listed { flushed } = &mut answer
+        {
+            *flushed = Lsn::INVALID;
+        }
         let has_stopped = matches!(answer, ParkingAnswer::Refused(_));
         let known = &self.mapper.mappings.known;
         let tables = CurrentTables { outbox: known.outbox(), called: &|was| known.called(was) };

@@ -176,7 +176,7 @@ impl<S: Transport> Session<'_, S> {
                     return Ok(());
                 }
                 self.publisher.begin(final_lsn, commit_time);
-                self.mapper.begin(xid);
+                self.mapper.begin(xid, commit_time);
                 self.server.commit_time = Some(commit_time);
                 self.read_state.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }

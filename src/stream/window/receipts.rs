@@ -253,7 +253,11 @@ impl ReceiptIssuer {
     }
 
     pub(crate) fn identity(&mut self, row: &Row) -> Option<RowIdentity> {
-        Some(self.plan_of(row)?.identity.as_ref()?.read(row)?.identity())
+        Some(self.key(row)?.identity())
+    }
+
+    pub(crate) fn key(&mut self, row: &Row) -> Option<RowKey> {
+        self.plan_of(row)?.identity.as_ref()?.read(row)
     }
 
     /// Records that the horizon must not cover a row. It never covers one without a message id.

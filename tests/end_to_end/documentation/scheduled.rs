@@ -15,24 +15,47 @@ fn read(path: &str) -> String {
 
 /// The SQL blocks of the guide.
 struct Statements {
+    delay: String,
+    cancel_delayed: String,
     schedule: String,
     reschedule: String,
     cancel: String,
+    list_rejected_delayed: String,
     list_rejected: String,
     retry: String,
     migrate: String,
     release: String,
-    move_future_rows: String,
 }
 
 fn statements() -> Statements {
     let blocks: Vec<String> = sql_blocks(&read(GUIDE)).into_iter().map(|(_, block)| block).collect();
-    let [schedule, reschedule, cancel, list_rejected, retry, migrate, release, move_future_rows] =
-        blocks.try_into().expect("a test for each block");
-    Statements { schedule, reschedule, cancel, list_rejected, retry, migrate, release, move_future_rows }
+    let [
+        delay,
+        cancel_delayed,
+        schedule,
+        reschedule,
+        cancel,
+        migrate,
+        release,
+        list_rejected_delayed,
+        list_rejected,
+        retry,
+    ] = blocks.try_into().expect("a test for each block");
+    Statements {
+        delay,
+        cancel_delayed,
+        schedule,
+        reschedule,
+        cancel,
+        migrate,
+        release,
+        list_rejected_delayed,
+        list_rejected,
+        retry,
+    }
 }
 
-/// Sets up the outbox for the role `relay`, and runs the guide's first block.
+/// Sets up the outbox for the role `relay`, and runs the guide's commands.
 fn install(postgres: &Postgres, outbox: &mut ShortPayloadOutbox) {
     outbox.sql.execute("create role relay login replication; create role app login");
     outbox.run("setup --grants relay");
@@ -40,7 +63,7 @@ fn install(postgres: &Postgres, outbox: &mut ShortPayloadOutbox) {
     outbox.set("DATABASE_URL", &url);
     let guide = read(GUIDE);
     let mut script = String::new();
-    for line in guide.split("```").nth(1).expect("a block").lines().skip(1) {
+    for line in guide.split("```").find(|block| block.starts_with("sh\n")).expect("a block").lines().skip(1) {
         let words = shlex::split(line).expect("balanced quotes");
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         match words.as_slice() {
@@ -84,36 +107,21 @@ fn an_event_is_scheduled_changed_and_retried_as_documented() {
 }
 
 #[test]
-fn future_rows_survive_the_documented_switch_and_the_way_back() {
+fn a_row_of_the_outbox_is_delayed_changed_and_cancelled_as_documented() {
     let guide = statements();
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, &read("sql/001_outbox_table_laravel_topic.sql"));
-    outbox.set("AFTER_PUBLISH", "mark");
-    install(&postgres, &mut outbox);
-    let sql = &outbox.sql;
-    let make_due = |payload: u32| {
-        sql.execute(&format!(
-            "update outbox_messages_scheduled set available_at = now() where payload::text = '{payload}'"
-        ));
-    };
-    // Event 1 is due, and events 2 and 3 are not. In the session's zone, all three times have passed.
-    sql.execute(&format!(
-        "set timezone = 'Asia/Tokyo';
-         insert into outbox_messages (message_id, topic, aggregate_type, aggregate_id, payload, created_at, available_at)
-         select gen_random_uuid(), '{}', 'order', 'k', to_json(n), utc, utc + (n - 1) * interval '1 hour'
-         from generate_series(1, 3) n, timezone('UTC', now() - interval '1 minute') utc",
-        outbox.name
-    ));
-
-    outbox.refuses("backfill --where-unpublished --yes", 78);
-    sql.execute(&guide.move_future_rows);
-    outbox.run("backfill --where-unpublished --yes");
-    make_due(2);
+    outbox.set("TOPIC", &outbox.name.clone()).run("setup");
+    let delay = guide.delay.replace("'orders'", &format!("'{}'", outbox.name));
+    let row_count = |statement: &str| outbox.sql.try_execute_with(statement, &[]).expect("the guide's statement");
+    outbox.sql.execute(&delay);
     outbox.catch_up();
-    outbox.run("hand-back --yes");
-    assert_eq!(outbox.published(), "1 2");
+    assert_eq!(row_count(&guide.cancel_delayed), 1);
 
-    make_due(3);
-    sql.execute(&guide.release);
-    assert_eq!(sql.value("select string_agg(payload::text, ' ') from outbox_messages where published_at is null"), "3");
+    outbox.sql.execute(&delay);
+    outbox.catch_up();
+    assert!(outbox.records().is_empty() && outbox.sql.rows(&guide.list_rejected_delayed).is_empty());
+    outbox.sql.execute("update outbox_messages set available_at = now() - interval '5 s'");
+    outbox.catch_up();
+    assert_eq!((outbox.records().len(), row_count(&guide.cancel_delayed)), (1, 0));
 }

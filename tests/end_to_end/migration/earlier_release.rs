@@ -199,3 +199,28 @@ fn this_release_completes_the_recovery_of_an_earlier_one() {
         outbox.wait_first_arrivals("1 2 3");
     }
 }
+
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn an_outbox_with_a_due_column_needs_setup_and_repeats_no_early_row() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamptz");
+    let (role, url) = outbox.role(&postgres);
+    outbox.use_program(Some(release("f0b99f2")));
+    outbox.run(&format!("setup --grants {role}"));
+    outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('early', now() + '1 day')");
+    outbox.catch_up();
+
+    outbox.use_program(None);
+    let setup = outbox.walpost(&format!("setup --grants {role}"));
+    let check = outbox.set("DATABASE_URL", &url).walpost("doctor --json").output(seconds(60)).check("table.schedule");
+    assert!(check.outcome == "fail" && check.remedy.contains("walpost setup"), "{check:?}");
+    assert!(outbox.refuses("run --until-caught-up", 78).contains("walpost.waiting_rows"));
+    setup.succeeds(seconds(60));
+    outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('due', now() + '1 day')");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "early");
+    outbox.sql.execute("update outbox_messages set available_at = now()");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "early due");
+}

@@ -77,20 +77,19 @@ fn a_polling_relay_that_returns_is_reported_whether_or_not_walpost_marks_rows_sl
 }
 
 #[test]
-fn other_updates_are_not_blamed_on_a_polling_relay_and_an_early_row_is_reported() {
+fn other_updates_are_not_blamed_on_a_polling_relay() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz, available_at timestamptz");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
     outbox.add("sent");
     outbox.sql.execute(MARK_ALL);
     outbox.set("AFTER_PUBLISH", "keep").run("setup");
     let relay = outbox.walpost("run").spawn();
-    outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('early', now() + '1 day')");
+    outbox.add("new");
     wait_for(seconds(60), "the warning about updates", || {
-        postgres.sql(&outbox.name).execute("update outbox_messages set payload = 'early' where published_at is null");
+        postgres.sql(&outbox.name).execute("update outbox_messages set payload = 'new' where published_at is null");
         relay.log().contains("are being updated")
     });
-    warning(&relay, "early_rows");
-    assert_eq!(relay.status()["warnings"].as_array().map(Vec::len), Some(1), "{}", relay.status());
+    assert!(!relay.status()["warnings"].to_string().contains("polling_relay"), "{}", relay.status());
 }
 
 #[test]

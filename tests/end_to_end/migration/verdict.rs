@@ -79,7 +79,7 @@ fn the_proposed_settings_reproduce_the_records_of_the_polling_relay() {
 #[test]
 fn doctor_and_the_dry_run_count_the_rows_that_the_polling_relay_holds_back() {
     let postgres = Postgres::start_major(MAJOR);
-    let columns = "published_at timestamptz, attempts int default 0, available_at timestamp default now()";
+    let columns = "published_at timestamptz, attempts int default 0, available_at timestamptz default now()";
     let mut outbox = ShortPayloadOutbox::new(&postgres, columns);
     outbox.set("AFTER_PUBLISH", "mark").add("sent");
     poll(&outbox, "select current_database(), aggregate_id, payload, id from outbox_messages", &["id"]);
@@ -97,20 +97,20 @@ fn doctor_and_the_dry_run_count_the_rows_that_the_polling_relay_holds_back() {
         "insert into outbox_messages (aggregate_id, payload, available_at) values
              ('k', 'tomorrow', now() + '1 day'), (null, 'keyless', now())",
     );
-    assert_eq!(doctor.output(seconds(60)).check("table.schedule").outcome, "warn");
+    assert_eq!(doctor.output(seconds(60)).check("table.schedule").outcome, "ok");
     let (_, saw, _) = verdict(&doctor);
-    for kind in ["failed to send 2 rows", "in the future for 1 unmarked row", "1 of 5 recent rows"] {
+    for kind in ["failed to send 2 rows", "1 of 5 recent rows"] {
         assert!(saw.contains(kind), "{kind} in {saw}");
     }
     outbox.run("setup");
     let dry_run = outbox.run("backfill --where-unpublished --dry-run");
     assert!(dry_run.stderr.contains("failed to send 2 rows"), "{dry_run:?}");
     assert!(dry_run.stderr.contains("according to attempts"), "{dry_run:?}");
-    assert!(dry_run.stdout.contains("in the future for 2 rows") && dry_run.stdout.contains("1 row cannot be sent"));
+    assert!(dry_run.stdout.contains("2 rows not due yet") && dry_run.stdout.contains("1 row cannot be sent"));
 }
 
 #[test]
-fn equal_json_is_the_same_event_and_a_scheduled_row_is_named_as_the_difference() {
+fn equal_json_is_the_same_event_and_a_scheduled_row_is_no_difference() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamptz default now()");
     outbox.run("setup");
@@ -135,11 +135,13 @@ fn equal_json_is_the_same_event_and_a_scheduled_row_is_named_as_the_difference()
     );
     assert!(code == 0 && report.contains("1 with equivalent JSON"), "{report}");
     assert_eq!(outbox.run("find --id 1 --json").json()["fate"], "published");
-    let (code, report) =
-        compare("insert into outbox_messages (payload, available_at) values ('x', now() + '1 day')", None);
-    assert!(code == 1 && report.contains("available_at lies in the future for 1 message"), "{report}");
+    let (code, report) = compare(
+        "insert into outbox_messages (payload, available_at) values ('x', now() + '1 day'), ('z', now())",
+        Some("'k', 'z', 3"),
+    );
+    assert!(code == 0 && report.contains("1 message compared"), "{report}");
     // A key that only walpost writes is no difference.
-    let (code, report) = compare("insert into outbox_messages (payload) values ('y')", Some("null, 'y', 3"));
+    let (code, report) = compare("insert into outbox_messages (payload) values ('y')", Some("null, 'y', 4"));
     assert!(code == 0 && report.contains("Only walpost writes a key for 1 message"), "{report}");
 }
 

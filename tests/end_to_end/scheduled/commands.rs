@@ -83,12 +83,7 @@ fn the_switch_from_a_polling_relay_and_back_publishes_nothing_early_slow() {
     let columns = format!("{MESSAGE_ID}, available_at timestamptz, published_at timestamptz, written timestamptz");
     let mut outbox = ShortPayloadOutbox::new(&postgres, &columns);
     outbox.set("AFTER_PUBLISH", "mark").set("COLUMNS_CREATED_AT", "written");
-    outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('future', now() + '1 day')");
-    let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.schedule");
-    assert!(check.remedy.contains("walpost setup --install scheduled"), "{check:?}");
     outbox.run("setup --install scheduled");
-    assert!(outbox.refuses("backfill --where-unpublished --yes", 78).contains(TABLE));
-    outbox.sql.execute("delete from outbox_messages");
     schedule(&outbox, "0", "moved");
     outbox.run("backfill --where-unpublished --yes");
 

@@ -7,7 +7,7 @@ use super::{MESSAGE_ID, TABLE, installed, make_due, schedule, schedulers, waitin
 #[test]
 fn a_running_relay_follows_the_table_and_publishes_nothing_early_slow() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = ShortPayloadOutbox::new(&postgres, &format!("{MESSAGE_ID}, available_at timestamptz"));
+    let outbox = ShortPayloadOutbox::new(&postgres, MESSAGE_ID);
     outbox.sql.execute("create publication walpost for all tables with (publish = 'insert')");
     outbox.sql.execute(&format!("alter database {} set default_transaction_isolation = serializable", outbox.name));
     let relay = outbox.walpost("run --setup").producer(Producer::Librdkafka).spawn();
@@ -20,7 +20,7 @@ fn a_running_relay_follows_the_table_and_publishes_nothing_early_slow() {
     outbox.wait_published("ordinary first second");
     make_due(&outbox, "advanced");
     outbox.wait_published("ordinary first second advanced");
-    outbox.wait_in_table("created_at >= available_at", "advanced first second");
+    outbox.wait_in_table("created_at > now() - interval '1 day'", "advanced first second");
     assert!(!relay.log().contains("_scheduled are skipped"), "{}", relay.log_tail());
 
     outbox.sql.execute(&format!("drop table {TABLE}"));
@@ -83,7 +83,8 @@ fn no_setting_makes_the_table_an_outbox() {
     schedule(&outbox, "0", "due");
     let pattern = format!("[tables.\"public.outbox_messages_*\"]\nroute.topic = \"{}\"", outbox.name);
     outbox.configure(&pattern);
-    outbox.run("setup --install scheduled");
+    assert!(outbox.refuses("setup --install scheduled", 78).contains("pattern"));
+    outbox.run("setup");
     schedule(&outbox, "1 day", "neither");
     outbox.catch_up();
     assert_eq!((&*outbox.published(), &*waiting(&outbox)), ("due", "never neither"));

@@ -99,9 +99,8 @@ fn the_alerts_for_a_lost_slot_and_for_parked_messages_lead_to_every_event_slow()
 fn a_skipped_backfill_and_a_polling_relay_that_starts_again_are_named_slow() {
     let postgres = Postgres::start_major(MAJOR);
     for cleanup in ["keep", "mark"] {
-        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz, scheduled_at timestamptz");
-        let setup = outbox.set("AFTER_PUBLISH", cleanup).run("setup");
-        assert!(setup.stdout.contains("scheduled_at of public.outbox_messages may mark scheduled rows"), "{setup:?}");
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+        outbox.set("AFTER_PUBLISH", cleanup).run("setup");
         let mark = "update outbox_messages set published_at = now() where published_at is null";
         outbox.add("polled");
         let poller: BaseProducer = Kafka::shared().client_config().create().unwrap();

@@ -153,8 +153,7 @@ impl<'a> Sought<'a> {
             timestamp: None,
         };
         let record = row.record().cloned().unwrap_or_else(without_topic);
-        let expected =
-            ExpectedRecord { message_id: message.message_id.clone(), record, seen_at: None, is_scheduled: false };
+        let expected = ExpectedRecord { message_id: message.message_id.clone(), record, seen_at: None };
         Some(Sought { row, message, expected })
     }
 

@@ -59,7 +59,8 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
         members = members::stored(client, &outbox.postgres.slot).await?;
     }
     let by_oid: HashMap<u32, &StoredTableDefinition> = stored.values().map(|(oid, it)| (*oid, it)).collect();
-    let validates_json = catalog::server_version(client).await? >= IS_JSON;
+    let (version, default_zone) = catalog::version_and_zone(client).await?;
+    let validates_json = version >= IS_JSON;
     let skipped: HashSet<u32> = members.iter().filter(|it| it.is_skipped).map(|it| it.oid).collect();
     let classified = classify(list, &found, &stored, &watches, &skipped);
     let unchanged =
@@ -83,8 +84,13 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
         } else {
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
             let in_catalog = column_names.remove(&table.oid).unwrap_or_default();
-            completed.own.columns.stored =
-                StoredColumnFacts { validates_json, in_catalog, table: Some(table.name.clone()), ..facts };
+            completed.own.columns.stored = StoredColumnFacts {
+                validates_json,
+                default_zone: default_zone.clone(),
+                in_catalog,
+                table: Some(table.name.clone()),
+                ..facts
+            };
             completed.own.columns.inferred = definition.filter(|_| !outbox.is_development).map(|it| it.mapping.clone());
         }
         Arc::make_mut(&mut table).columns = completed.own.columns;

@@ -179,8 +179,6 @@ pub(crate) struct ExpectedRecord {
     pub record: Record,
     /// When the row was read from the WAL, or `None` if it was read from the table.
     pub seen_at: Option<Instant>,
-    /// Whether the row is not yet due, which explains a missing record.
-    pub is_scheduled: bool,
 }
 
 #[cfg(test)]
@@ -195,7 +193,7 @@ mod tests {
         let headers = vec![Header { name: "id".into(), value: Some(id.into()) }];
         let record =
             Record { topic: "t".into(), key, value: Some(value.into()), headers, partition_hash: 0, timestamp: None };
-        ExpectedRecord { message_id: id.into(), record, seen_at: Some(Instant::now()), is_scheduled: false }
+        ExpectedRecord { message_id: id.into(), record, seen_at: Some(Instant::now()) }
     }
 
     fn record(id: Option<&str>, value: &str, age_seconds: i64) -> ConsumedRecord {

@@ -32,6 +32,7 @@ fn with_facts(after_publish: AfterPublish, test: impl FnOnce(SelectionFacts<'_>)
         is_earlier: None,
         is_given_up: None,
         has_no_receipt: "no_receipt",
+        is_waiting: None,
     });
 }
 

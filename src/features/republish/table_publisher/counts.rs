@@ -35,8 +35,8 @@ pub(crate) struct RowCounts {
     pub set_aside: u64,
     /// The number of `rows` that a polling relay has marked as published.
     pub marked: u64,
-    /// The number of `rows` whose `available_at` is more than a minute in the future.
-    pub early: u64,
+    /// The number of rows that wait in their table until they are due.
+    pub not_due: u64,
     /// The number of rows that a dry run could not convert to records, and the error of the first one.
     pub unsendable: u64,
     pub first_unsendable: Option<String>,

@@ -7,7 +7,10 @@ use bytes::Bytes;
 use crate::config::Table;
 use crate::database::catalog::TableFacts;
 use crate::database::catalog::columns::{self, ColumnsError};
+use crate::database::rows::due_times::OffsetQuery;
 use crate::message::identity::IdentityReader;
+use crate::message::identity::RowKey;
+use crate::message::outbox::Moment;
 use crate::message::outbox::{Field, Mapping};
 use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
 use crate::parking::messages::recognition::{RowDescription, content_digest};
@@ -21,6 +24,7 @@ pub(crate) struct ValidatedTable<'a> {
     pub(super) router: Router,
     pub(super) layout: TableMapping,
     pub(super) is_new: bool,
+    pub(super) offset_query: Option<OffsetQuery>,
 }
 
 /// The column mapping of a table whose rows are being published.
@@ -30,9 +34,15 @@ pub(super) struct TableMapping {
     identity: Option<IdentityReader>,
     /// The queue of the whole table.
     pub(super) scope: OrderingScope,
+    /// The moment with which due times are compared, or `None` if no row waits.
+    pub(super) moment: Option<Moment>,
 }
 
 impl TableMapping {
+    pub(super) fn key(&self, row: &Row) -> Option<RowKey> {
+        self.identity.as_ref()?.read(row)
+    }
+
     pub(super) fn message_id(&self, row: &Row) -> Bytes {
         self.mapping.message(row).unwrap_or_else(|_| self.mapping.readable(row)).message_id
     }
@@ -46,7 +56,7 @@ impl TableMapping {
             let [key, value] = [&record.key, &record.value].map(|bytes| bytes.as_deref().unwrap_or_default());
             contents.push(content_digest(&[record.topic.as_bytes(), key, value]));
         }
-        (self.identity.as_ref().and_then(|identity| Some(identity.read(row)?.identity())), contents)
+        (self.key(row).map(|key| key.identity()), contents)
     }
 }
 
@@ -64,7 +74,9 @@ impl<'a> ValidatedTable<'a> {
         let id_column = Mapping::resolve(relation, &columns, table.own.preset)?.column(Field::Id);
         let scope = OrderingScope::table(relation.oid);
         let identity = IdentityReader::new(&Arc::new(columns::identity(table, facts)), relation);
-        let layout = TableMapping { mapping, id_column, identity, scope };
-        Ok(ValidatedTable { table, router, layout, is_new: true })
+        let layout = TableMapping { mapping, id_column, identity, scope, moment: None };
+        let offset_query =
+            columns::mapping(table, facts).ok().and_then(|mapping| OffsetQuery::of(table, facts, &mapping));
+        Ok(ValidatedTable { table, router, layout, is_new: true, offset_query })
     }
 }

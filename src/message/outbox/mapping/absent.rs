@@ -16,7 +16,6 @@ pub(super) fn shapes_records(field: Field, columns: &Columns) -> bool {
             columns.message_id.is_empty() && (Field::MessageId.is_optional(columns) || matches!(stored, Some(None)))
         }
         Field::CreatedAt => columns.stored.publishes_created_at,
-        Field::AvailableAt => false,
         _ => true,
     }
 }

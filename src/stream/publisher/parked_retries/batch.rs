@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::SystemTime;
 
 use super::awaited::AwaitedTopics;
+use super::record::Retry;
 use super::record::RetryRecords;
 use crate::kafka::Ticket;
 use crate::message::outbox::{PoisonReason, QuotedBytes};
@@ -73,11 +74,16 @@ impl RetryBatch {
         let Some(records) = records else { return Added::Accepted };
         let waiting_since = message.waiting_since();
         match records.build(message, queues) {
-            Ok(Some(record)) => {
+            Ok(Retry::Publish(record)) => {
                 self.waiting.push_back((RetriedMessage { id, queue, waiting_since }, record));
                 Added::Accepted
             }
-            Ok(None) => {
+            Ok(Retry::List(row)) => {
+                self.outcome.done.push(id);
+                self.outcome.waiting.push((id, row));
+                Added::Accepted
+            }
+            Ok(Retry::Skip) => {
                 self.discard(id);
                 Added::Skipped
             }

@@ -1,14 +1,20 @@
 //! Builds the record with which a parked message is retried.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 
 use crate::config::Outbox;
+use crate::message::outbox::Moment;
 use crate::message::outbox::{PoisonError, PoisonReason};
 use crate::message::router::{Header, PositionToken, PublishOrSkip, Record, Router, SkipReason};
 use crate::names::TableName;
 use crate::parking::messages::ActionableMessage;
 use crate::parking::queues::{ParkedQueues, ParkedRow, reroute};
-use crate::pgoutput::Relation;
+use crate::parking::waiting_rows::WaitingRow;
+use crate::pgoutput::{Relation, Row};
+use crate::stream::publisher::cannot_wait;
+use crate::stream::window::receipts::ReceiptIssuer;
 
 /// The value of the header `origin`.
 const ORIGIN: &[u8] = b"parked";
@@ -26,25 +32,30 @@ pub(crate) struct RetryRecords<'a> {
     pub outbox: &'a Outbox,
     pub router: &'a mut Router,
     pub tables: CurrentTables<'a>,
+    pub receipts: &'a mut ReceiptIssuer,
+}
+
+/// What becomes of a parked message that is retried.
+pub(super) enum Retry {
+    Publish(Record),
+    /// The settings skip the row, which was parked only because its whole table was blocked.
+    Skip,
+    /// Such a row is not due yet.
+    List(WaitingRow),
 }
 
 impl RetryRecords<'_> {
-    /// Returns `None` if the settings skip the row, and it was parked only because its whole table was blocked.
-    pub(super) fn build(
-        &mut self,
-        parked: ActionableMessage,
-        queues: &ParkedQueues,
-    ) -> Result<Option<Record>, PoisonError> {
+    pub(super) fn build(&mut self, parked: ActionableMessage, queues: &ParkedQueues) -> Result<Retry, PoisonError> {
         if let Some(why) = parked.missing {
             return Err(PoisonError::new(PoisonReason::ValueGone, why));
         }
         let position = parked.position;
         let is_deferred = parked.row.as_ref().and_then(ParkedRow::details).is_some_and(|details| details.deferred);
-        let record = match parked.row.as_ref().and_then(ParkedRow::columns) {
+        let retry = match parked.row.as_ref().and_then(ParkedRow::columns) {
             Some(columns) => self.route_columns(columns, &parked)?,
-            None => Some(self.restore(parked)?),
+            None => Retry::Publish(self.restore(parked)?),
         };
-        let Some(mut record) = record else { return Ok(None) };
+        let Retry::Publish(mut record) = retry else { return Ok(retry) };
         let origin = &self.outbox.headers.origin;
         // Until the deferral of its topic has ended, no later record has overtaken a deferred one.
         let is_in_stream_order = is_deferred && queues.defers(&record.topic, position);
@@ -53,19 +64,26 @@ impl RetryRecords<'_> {
             record.headers.retain(|header| *header.name != **origin);
             record.headers.push(Header { name: origin.as_str().into(), value: Some(Bytes::from_static(ORIGIN)) });
         }
-        Ok(Some(record))
+        Ok(Retry::Publish(record))
     }
 
     /// Routes a row that was parked as its columns.
-    fn route_columns(&mut self, columns: &str, parked: &ActionableMessage) -> Result<Option<Record>, PoisonError> {
+    fn route_columns(&mut self, columns: &str, parked: &ActionableMessage) -> Result<Retry, PoisonError> {
         let (mut row, mapping) = reroute::read(columns, self.tables.outbox, self.router, self.tables.called)?;
         for (index, text) in &parked.large_columns {
             row.set_text(*index, text);
         }
         let waited_with_table = parked.scope().is_some_and(|scope| scope.is_table());
+        if let Some(due) = mapping.due(&row, Moment::Read { now: SystemTime::now(), utc_offset: None })
+            && waited_with_table
+        {
+            // The routed row no longer has the OID of its table.
+            let key = Row::from_json(columns).and_then(|row| self.receipts.key(&row)).ok_or_else(cannot_wait)?;
+            return Ok(Retry::List(WaitingRow { key, due, commit_lsn: None }));
+        }
         match self.router.route(&mapping.message(&row)?, &row, parked.position.token(parked.epoch))? {
-            PublishOrSkip::Publish(record) => Ok(Some(record)),
-            PublishOrSkip::Skip(_) if waited_with_table => Ok(None),
+            PublishOrSkip::Publish(record) => Ok(Retry::Publish(record)),
+            PublishOrSkip::Skip(_) if waited_with_table => Ok(Retry::Skip),
             PublishOrSkip::Skip(SkipReason::NullPayload) => {
                 let why = "the payload is NULL, and on_null_payload is \"skip\": discard the parked message (walpost \
                            parked discard), or change the setting";

@@ -1,7 +1,7 @@
 //! Routes each streamed row and hands it to the publisher. If the slot carries several tables, one whose columns cannot
 //! be read does not block the others: its rows are parked, whole and in order, until it is fixed.
 
-use std::time::{Duration, SystemTime};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -9,33 +9,32 @@ use tokio::time::Instant;
 use super::transaction_ids::TransactionIdCheck;
 use super::{KnownTables, StreamMappings};
 use crate::config::Outbox;
-use crate::database::catalog::scheduled::INSERT_WHEN_DUE;
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{PoisonReason, is_ahead, row_id};
+use crate::message::outbox::{Moment, PoisonReason, row_id};
 use crate::parking::queues::{OrderingScope, ParkingCause, StreamPosition};
 use crate::pgoutput::{IgnoredChange, Row};
 use crate::status::Metrics;
+use crate::stream::publisher::cannot_wait;
 use crate::stream::publisher::{PoisonRow, PublishObserver as _, RowSource};
 use crate::stream::session::StreamPublisher;
-
-const EARLY_WARNING_EVERY: Duration = Duration::from_secs(60);
 
 /// Converts each streamed row to a record, with the mapping that belongs to the row's relation, and passes it to the
 /// publisher.
 pub(crate) struct RowMapper {
     pub mappings: StreamMappings,
     source: RowSource,
-    early_warned_at: Option<Instant>,
+    commit_time: SystemTime,
     transaction_ids: TransactionIdCheck,
 }
 
 impl RowMapper {
     pub(crate) fn new(known: KnownTables, source: RowSource) -> RowMapper {
         let transaction_ids = TransactionIdCheck::default();
-        RowMapper { mappings: StreamMappings::new(known), source, early_warned_at: None, transaction_ids }
+        RowMapper { mappings: StreamMappings::new(known), source, commit_time: UNIX_EPOCH, transaction_ids }
     }
 
-    pub(crate) fn begin(&mut self, xid: u32) {
+    pub(crate) fn begin(&mut self, xid: u32, commit_time: SystemTime) {
+        self.commit_time = commit_time;
         self.transaction_ids.xid = xid;
     }
 
@@ -70,19 +69,20 @@ impl RowMapper {
             Err(problem) => return self.on_bad_table(row, position, problem, publisher),
         };
         verify(publisher);
-        let routed = match mapping.message(row) {
+        // A joining table has carried its rows into the WAL long after they were inserted.
+        let is_carried = streamed.relation.oid != row.relation.oid;
+        let committed = self.commit_time;
+        let moment =
+            if is_carried { Moment::Read { now: committed, utc_offset: None } } else { Moment::Committed(committed) };
+        let message = match mapping.due(row, moment) {
+            None => mapping.message(row),
+            Some(due) => match publisher.key_of(row) {
+                Some(key) => return publisher.list(key, due, position),
+                None => Err(cannot_wait()),
+            },
+        };
+        let routed = match message {
             Ok(ref message) => {
-                if message.available_at.as_deref().is_some_and(|at| is_ahead(at, SystemTime::now())) {
-                    metrics.messages_early.inc();
-                    if self.early_warned_at.is_none_or(|at| now - at >= EARLY_WARNING_EVERY) {
-                        self.early_warned_at = Some(now);
-                        tracing::warn!(
-                            "rows are published although their available_at is more than a minute in the future ({}): \
-                             {INSERT_WHEN_DUE}",
-                            message.describe()
-                        );
-                    }
-                }
                 let routed = match self.source {
                     RowSource::Stream { epoch } => publisher.router_mut().route(message, row, position.token(epoch)),
                     RowSource::Table(origin) => publisher.router_mut().route_from_table(message, row, origin),

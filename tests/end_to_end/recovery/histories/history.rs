@@ -17,6 +17,8 @@ pub struct History {
     pub is_large: bool,
     /// Whether the application schedules events.
     pub has_schedule: bool,
+    /// Whether these events wait in the outbox itself, rather than in a second table.
+    pub has_due_column: bool,
     /// Whether each table is a ring of partitions.
     pub is_ring: bool,
     pub steps: Vec<Step>,
@@ -201,6 +203,7 @@ impl History {
             has_inserted_by: random.below(2) == 0,
             is_large: false,
             has_schedule: false,
+            has_due_column: false,
             is_ring: false,
             steps,
         };
@@ -215,6 +218,7 @@ impl History {
         // With scheduled events, `postgres.table` cannot be a pattern, so some histories do without them.
         if !seed.is_multiple_of(4) {
             history.add_schedule(random);
+            history.has_due_column = seed % 16 >= 8;
         }
         if seed % 5 == 2 {
             history.add_rings(seed % 10 == 2);

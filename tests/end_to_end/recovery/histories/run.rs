@@ -101,7 +101,7 @@ impl Run<'_> {
             self.outbox.set("TABLE", first).configure(&format!("[tables.\"{name}\"]"));
         }
         self.outbox.run(if layout == Layout::Shards { "setup --shards 2" } else { "setup" });
-        if self.history.has_schedule {
+        if self.history.has_schedule && !self.history.has_due_column {
             self.outbox.run("setup --install scheduled");
         }
         self.prepare_copies();
@@ -123,6 +123,9 @@ impl Run<'_> {
         if self.history.is_debezium {
             columns = columns.replace("message_id", "id").replace("aggregate_id", "aggregateid");
             columns += ", aggregatetype text default 'order', type text default 'Placed'";
+        }
+        if self.history.has_due_column {
+            columns += ", available_at timestamptz";
         }
         if self.history.has_inserted_by {
             columns += ", inserted_by bigint not null default pg_current_xact_id()::text::bigint";
@@ -365,7 +368,7 @@ impl Run<'_> {
         if self.history.cleanup.1 == "mark" {
             // A mark renews the row's transaction id, which the horizon must pass again before the row can be pruned.
             for table in self.served_tables() {
-                let all = format!("select count(*) = count(published_at) from {table} where payload !~ 'too_large'");
+                let all = format!("select count(*) = count(published_at) from {table} where {}", self.is_published());
                 self.wait("the marks", || self.outbox.sql.is_true(&all));
             }
         }
@@ -380,10 +383,10 @@ impl Run<'_> {
                 assert_eq!(arrivals.first.last(), Some(&arrivals.last), "the last record of the replayed key {key}");
             }
         }
+        self.check_pruning();
         if self.history.has_schedule {
             self.check_ledger();
         }
-        self.check_pruning();
         // A cancellation can succeed in one run, and come too late in the other.
         for key in self.ledger.keys() {
             arrivals.remove(&key);
@@ -411,7 +414,7 @@ impl Run<'_> {
                 self.outbox.run(&format!("prune --older-than 0s --pause 0s --yes --in-table {table}"));
             }
             let left =
-                format!("select coalesce(string_agg(payload, ' '), '') from {table} where payload !~ 'too_large'");
+                format!("select coalesce(string_agg(payload, ' '), '') from {table} where {}", self.is_published());
             assert_eq!(sql.value(&left), "unpublished", "the rows that pruning has left in {table}");
         }
     }

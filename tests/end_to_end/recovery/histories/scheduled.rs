@@ -44,7 +44,18 @@ impl Run<'_> {
     }
 
     fn scheduled_table(&self) -> String {
-        format!("{}_scheduled", self.scheduling_outbox())
+        format!("{}{}", self.scheduling_outbox(), if self.history.has_due_column { "" } else { "_scheduled" })
+    }
+
+    /// Returns the condition for the rows of that table which can still be changed.
+    fn is_waiting(&self) -> &'static str {
+        if self.history.has_due_column { "(available_at > clock_timestamp()) is true" } else { "true" }
+    }
+
+    /// Returns the condition for the outbox rows that are in Kafka at the end of a history.
+    pub fn is_published(&self) -> String {
+        let is_due = if self.history.has_due_column { format!("not {}", self.is_waiting()) } else { "true".to_owned() };
+        format!("payload !~ 'too_large' and {is_due}")
     }
 
     pub fn apply_to_schedule(&mut self, step: ScheduleStep) {
@@ -57,6 +68,7 @@ impl Run<'_> {
                 self.change(&application, change, self.ledger.numbers[index]);
             }
             ScheduleStep::ChangeDuringRelease(change) => self.change_during_release(change),
+            ScheduleStep::Release if self.history.has_due_column => {}
             ScheduleStep::Release => {
                 self.outbox.sql.execute(&format!("select walpost.release_scheduled('{}')", self.scheduling_outbox()));
             }
@@ -66,15 +78,20 @@ impl Run<'_> {
     fn schedule(&mut self, due: Due) -> u64 {
         self.events += 1;
         let number = self.events;
+        // In the outbox, a delay of less than two seconds would be ignored.
+        let first_due = if self.history.has_due_column { Due::Tomorrow } else { due };
         let due_ms = self.outbox.sql.number(&format!(
             "insert into {} ({}, payload, available_at) values ('{}', {number}, {}) returning {DUE_MS}",
             self.scheduled_table(),
             self.key_column(),
             key(number),
-            time(due)
+            time(first_due)
         ));
         self.ledger.numbers.push(number);
-        self.note_due_time(number, due, due_ms);
+        self.note_due_time(number, first_due, due_ms);
+        if self.history.has_due_column {
+            self.change(&self.postgres.sql(&self.outbox.name), Change::Reschedule(due), number);
+        }
         number
     }
 
@@ -84,7 +101,8 @@ impl Run<'_> {
             Change::Cancel => format!("delete from {table}"),
             Change::Reschedule(due) => format!("update {table} set available_at = {}", time(due)),
         };
-        let changed = application.optional(&format!("{statement} where payload = '{number}' returning {DUE_MS}"));
+        let changed = application
+            .optional(&format!("{statement} where payload = '{number}' and {} returning {DUE_MS}", self.is_waiting()));
         let Some(due_ms) = changed else { return };
         match change {
             Change::Cancel => {
@@ -107,16 +125,24 @@ impl Run<'_> {
         // A recovery would wait for the open transaction.
         self.settle();
         let application = self.postgres.sql(&self.outbox.name);
-        let changed = self.schedule(Due::InMilliseconds(0));
+        // A row of the outbox can be changed only until it is due.
+        let due = Due::InMilliseconds(if self.history.has_due_column { 1000 } else { 0 });
+        let changed = self.schedule(due);
         application.execute("begin");
         self.change(&application, change, changed);
-        let later = self.schedule(Due::InMilliseconds(0));
-        self.wait("the release of a row behind a locked one", || !self.waiting_events().contains(&later));
+        let later = Some(key(self.schedule(due)).into_bytes());
+        self.wait("the release of a row behind a locked one", || {
+            self.outbox.records().iter().any(|it| it.key == later)
+        });
         application.execute("commit");
     }
 
     fn waiting_events(&self) -> BTreeSet<u64> {
-        let rows = self.outbox.sql.rows(&format!("select payload from {}", self.scheduled_table()));
+        let rows = self.outbox.sql.rows(&format!(
+            "select payload from {} where {}",
+            self.scheduled_table(),
+            self.is_waiting()
+        ));
         rows.into_iter().flatten().flatten().map(|payload| payload.parse().expect("a number")).collect()
     }
 

@@ -15,6 +15,7 @@ use crate::names::TableName;
 use crate::parking::messages::{ActionableMessage, ParkedSize, RetryBatchResults};
 use crate::parking::queues::{OrderingScope, ParkedMessage};
 use crate::parking::requests::ParkingAnswer;
+use crate::parking::waiting_rows::WaitingRow;
 use crate::postgres::ErrorKind;
 use crate::stream::control::database::{
     Answer, CheckpointLost, ConnectionFailure, ControlDatabase, FingerprintChange, Observation, SynchronousStandbys,
@@ -179,6 +180,11 @@ impl ControlDatabase for &ScriptedDatabase {
         let before = self.parked.replace(messages.len() as u64);
         self.run("park")?;
         Ok(Ok((ParkedSize { messages: self.parked.get() - before, bytes: 0 }, Lsn(100))))
+    }
+
+    async fn list(&self, _: &Self::Connection, _: &[WaitingRow]) -> Answer<Result<Lsn, Diagnosis>> {
+        self.run("list")?;
+        Ok(Ok(Lsn(100)))
     }
 
     async fn resolved(&mut self, _: &Self::Connection, _: &[String]) -> Answer<Vec<ActionableMessage>> {

@@ -1,0 +1,255 @@
+//! A row with a future `available_at` waits in the outbox itself, and is published once when it is due.
+
+use kit::*;
+
+use super::MESSAGE_ID;
+
+const ENTRIES: &str = "select count(*) from walpost.waiting_rows";
+
+fn outbox_with(postgres: &Postgres, time_type: &str) -> ShortPayloadOutbox {
+    ShortPayloadOutbox::with(postgres, &table("outbox_messages", time_type))
+}
+
+fn table(name: &str, time_type: &str) -> String {
+    format!(
+        "create table {name} (id bigserial primary key, {MESSAGE_ID}, aggregate_id text default 'k', payload text,
+         created_at {time_type} not null default now(), available_at {time_type} not null default now(),
+         published_at timestamptz);"
+    )
+}
+
+/// Inserts a row for each of the payloads, which are separated by spaces. `delay` is an interval.
+fn delay(outbox: &ShortPayloadOutbox, delay: &str, payloads: &str) {
+    outbox.sql.execute(&format!(
+        "insert into outbox_messages (payload, available_at) select string_to_table('{payloads}', ' '), now() + '{delay}'"
+    ));
+}
+
+fn make_due(outbox: &ShortPayloadOutbox, payload: &str) {
+    outbox.sql.execute(&format!("update outbox_messages set available_at = now() where payload = '{payload}'"));
+}
+
+fn wait_entries(outbox: &ShortPayloadOutbox, count: i64) {
+    wait_for(seconds(60), &format!("{count} entries"), || outbox.sql.number(ENTRIES) == count);
+}
+
+fn wait_warning(relay: &Walpost, text: &str) {
+    relay.wait_status(seconds(30), text, |status| {
+        let warning = status["warnings"].as_array()?.iter().find(|warning| warning["name"] == "scheduled_rows")?;
+        warning["reason"].as_str()?.contains(text).then_some(())
+    });
+}
+
+#[test]
+fn a_future_row_follows_changes_holds_up_nothing_and_is_neither_marked_nor_pruned() {
+    let postgres = Postgres::start_major(MAJOR);
+    postgres.waive_audit("marked", "the application's own mark cancels the event, and the row is then pruned");
+    let mut outbox = outbox_with(&postgres, "timestamptz");
+    outbox.set("AFTER_PUBLISH", "mark").run("setup");
+    delay(&outbox, "1 day", "tomorrow deleted marked advanced locked");
+    outbox.add("ordinary");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_published("ordinary");
+    wait_entries(&outbox, 5);
+    outbox.sql.execute(
+        "delete from outbox_messages where payload = 'deleted';
+         update outbox_messages set published_at = now(), available_at = now() where payload = 'marked'",
+    );
+    let due_ms = outbox.sql.number(
+        "update outbox_messages set available_at = now() + '2 s' where payload in ('advanced', 'locked')
+         returning floor(extract(epoch from available_at) * 1000)::bigint",
+    );
+    let application = postgres.sql(&outbox.name);
+    application.execute("begin");
+    // A loaded machine may have let the time pass.
+    let cancel =
+        "delete from outbox_messages where payload = 'locked' and available_at > clock_timestamp() returning 1";
+    let expected =
+        if application.optional(cancel).is_some() { "ordinary advanced" } else { "ordinary advanced locked" };
+    outbox.wait_published(expected);
+    application.execute("commit");
+    assert!(outbox.records()[1].timestamp >= due_ms);
+    wait_entries(&outbox, 1);
+
+    relay.wait_status(seconds(30), "the count", |status| (status["scheduled"]["events"] == 1).then_some(()));
+    assert_eq!(relay.metric("walpost_scheduled_events", ""), Some(1.0));
+    let found = outbox.run("find --id 1 --json").json();
+    assert!(found["fate"] == "scheduled" && found["scheduled_for"].is_string(), "{found}");
+    outbox.wait_in_table("published_at is null", "tomorrow");
+    outbox.wait_horizon();
+    outbox.run("prune --older-than 0s --include-earlier --yes");
+    assert_eq!(outbox.in_table("true"), "tomorrow");
+    assert_eq!(outbox.published(), expected);
+}
+
+#[test]
+fn a_time_without_a_zone_is_read_in_the_zone_of_the_application() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox_with(&postgres, "timestamp");
+    outbox.sql.execute(&format!("alter database {} set timezone = 'Asia/Tokyo'", outbox.name));
+    outbox.run("setup");
+    let in_zone = |outbox: &ShortPayloadOutbox, zone: &str| outbox.sql.execute(&format!("set timezone = '{zone}'"));
+    let backdated =
+        "insert into outbox_messages (payload, created_at) values ('backdated', now() - interval '3 hours')";
+    for (zone, name) in [("America/New_York", "west"), ("Asia/Tokyo", "east")] {
+        in_zone(&outbox, zone);
+        delay(&outbox, "1 hour", name);
+        outbox.add("now");
+    }
+    outbox.sql.execute(backdated);
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "now now backdated");
+    make_due(&outbox, "east");
+    in_zone(&outbox, "America/New_York");
+    make_due(&outbox, "west");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "now now backdated east west");
+    assert_eq!(outbox.in_table("abs(extract(epoch from created_at - localtimestamp)) < 600"), "now west");
+
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").sql.execute(backdated);
+    outbox.sql.execute("insert into outbox_messages values (default, default, 'k', 'named', now() - interval '3 hours', now() + '1 hour')");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "now now backdated east west backdated");
+    make_due(&outbox, "named");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "now now backdated east west backdated named");
+}
+
+#[test]
+fn a_waiting_row_survives_a_backfill_a_lost_slot_a_replay_and_the_way_back_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox_with(&postgres, "timestamp(0)");
+    outbox.sql.execute("set timezone = 'America/New_York'");
+    delay(&outbox, "1 hour", "backfilled");
+    outbox.add("a");
+    outbox.set("AFTER_PUBLISH", "mark").set("AUTO_RECOVER", "always").run("setup");
+    assert_eq!(outbox.run("backfill --where-unpublished --yes --json").json()["not_due"], 1);
+    delay(&outbox, "1 hour", "streamed overdue");
+    outbox.catch_up();
+
+    outbox.sql.execute("update outbox_messages set available_at = now() - interval '5 s' where payload = 'overdue'");
+    delay(&outbox, "1 hour", "recovered");
+    outbox.add("b");
+    outbox.lose_slots();
+    outbox.catch_up();
+    outbox.wait_first_arrivals("a b overdue");
+    assert_eq!(outbox.published().matches("overdue").count(), 1);
+    outbox.run("replay --key k --yes");
+    outbox.sql.execute("update outbox_messages set available_at = now() - interval '5 s' where payload = 'recovered'");
+    outbox.catch_up();
+    outbox.run("hand-back --yes");
+    outbox.wait_first_arrivals("a b overdue recovered");
+    assert_eq!(outbox.in_table("published_at is null"), "backfilled streamed");
+    outbox.run("teardown --yes");
+    assert_eq!((outbox.sql.number(ENTRIES), &*outbox.in_table("published_at is null")), (0, "backfilled streamed"));
+}
+
+#[test]
+fn the_rows_of_shards_and_of_joining_and_blocked_tables_wait_too_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let sharded = outbox_with(&postgres, "timestamptz");
+    sharded.run("setup --shards 2");
+    sharded.sql.execute(
+        "insert into outbox_messages (aggregate_id, payload, available_at)
+         select n, n, now() + '1 day' from generate_series(1, 2500) n",
+    );
+    sharded.catch_up();
+    sharded.sql.execute("update outbox_messages set available_at = now() where id > 1");
+    sharded.catch_up();
+    assert_eq!((sharded.records().len(), sharded.sql.number(ENTRIES)), (2499, 1));
+
+    let mut outbox = ShortPayloadOutbox::with(&postgres, &table("outbox_1", "timestamp"));
+    outbox.set("TABLE", "public.outbox_*").set("AFTER_PUBLISH", "delete").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    let insert = |name: &str| {
+        format!(
+            "insert into outbox_2 (payload, available_at) values ('{name}', now() + '1 hour'), ('with-{name}', now());"
+        )
+    };
+    outbox.sql.execute(&format!(
+        "set timezone = 'Asia/Tokyo'; {} {}",
+        table("outbox_2", "timestamp"),
+        insert("joined")
+    ));
+    outbox.wait_published("with-joined");
+    let rename = |from: &str, to: &str| format!("alter table outbox_2 rename {from} to {to};");
+    let unreadable = insert("blocked").replace("payload", "body");
+    outbox.sql.execute(&(rename("payload", "body") + &unreadable + &rename("body", "payload")));
+    wait_for(seconds(60), "the queue", || outbox.sql.number("select count(*) from walpost.parked_messages") == 2);
+    relay.stop();
+    outbox.set("COLUMNS_PAYLOAD", "payload,body").run("parked retry --all");
+    let _relay = outbox.walpost("run").spawn();
+    outbox.wait_published("with-joined with-blocked");
+    wait_for(seconds(60), "the cleanup of the ordinary rows", || {
+        outbox.sql.grow_wal();
+        outbox.sql.value("select string_agg(payload, ' ' order by id) from outbox_2") == "joined blocked"
+    });
+    let is_in_an_hour = "select count(*) from walpost.waiting_rows where due_at - now() between '50 min' and '1 hour'";
+    wait_for(seconds(30), "the offsets", || outbox.sql.number(is_in_an_hour) == 2);
+    outbox.sql.execute("update outbox_2 set available_at = now()");
+    outbox.wait_published("with-joined with-blocked joined blocked");
+}
+
+#[test]
+fn setup_refuses_a_table_whose_rows_cannot_wait() {
+    let postgres = Postgres::start_major(MAJOR);
+    let trigger = "create function noop() returns trigger language plpgsql as 'begin return old; end';
+                   create trigger archive after delete on outbox_messages for each row execute function noop()";
+    let two_zones = "insert into outbox_messages (available_at) select now() + '9 hours' from generate_series(1, 3)";
+    for (change, reason, setting) in [
+        ("create table receipts (id bigint references outbox_messages)", "foreign key", ("AVAILABLE_AT", "")),
+        (trigger, "trigger archive", ("AVAILABLE_AT", "")),
+        ("alter table outbox_messages drop id", "no primary key", ("AVAILABLE_AT", "")),
+        ("alter table outbox_messages alter available_at type text", "timestamp or an integer", ("AVAILABLE_AT", "")),
+        ("alter table outbox_messages drop created_at", "no creation time", ("TIME_ZONE", "UTC")),
+        (two_zones, "another one", ("TIME_ZONE", "Asia/Tokyo")),
+        (
+            "alter table outbox_messages rename available_at to scheduled_at",
+            "may say when",
+            ("AVAILABLE_AT", "scheduled_at"),
+        ),
+    ] {
+        let mut outbox = outbox_with(&postgres, "timestamp");
+        outbox.sql.execute(change);
+        let said = outbox.refuses("setup", 78);
+        assert!(said.contains(reason) && said.contains(&format!("columns.{}", setting.0.to_lowercase())), "{said}");
+        outbox.set(&format!("COLUMNS_{}", setting.0), setting.1).run("setup");
+        let has_table = outbox.sql.is_true("select to_regclass('walpost.waiting_rows') is not null");
+        assert_eq!(has_table, !setting.1.is_empty(), "{change}");
+    }
+}
+
+#[test]
+fn rows_wait_while_their_release_fails_and_a_rejected_row_holds_up_no_other_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox_with(&postgres, "timestamptz");
+    let (role, url) = outbox.role(&postgres);
+    outbox.run(&format!("setup --grants {role}"));
+    let grant = outbox.walpost(&format!("setup --grants {role}"));
+    outbox.sql.execute("drop table walpost.waiting_rows");
+    assert!(outbox.set("DATABASE_URL", &url).refuses("run --until-caught-up", 78).contains("walpost setup"));
+    grant.succeeds(seconds(60));
+
+    let relay = outbox.walpost("run").spawn();
+    delay(&outbox, "1 day", "rejected sound");
+    wait_entries(&outbox, 2);
+    outbox.sql.execute(&format!(
+        "create table receipts (id bigint references outbox_messages on delete cascade); insert into receipts values (2);
+         revoke insert on outbox_messages from {role}; update outbox_messages set available_at = now();
+         alter table outbox_messages add constraint newer check (payload <> 'rejected') not valid"
+    ));
+    wait_warning(&relay, "foreign key");
+    assert_eq!(outbox.sql.number("select count(*) from receipts"), 1);
+    outbox.sql.execute("drop table receipts");
+    wait_warning(&relay, "permission denied");
+    grant.succeeds(seconds(60));
+    outbox.wait_published("sound");
+    assert!(outbox.sql.value("select release_error from walpost.waiting_rows").contains("newer"));
+    assert!(
+        outbox.walpost("doctor --json").output(seconds(60)).check("table.schedule").remedy.contains("release_error")
+    );
+    outbox
+        .sql
+        .execute("alter table outbox_messages drop constraint newer; update walpost.waiting_rows set try_at = now()");
+    outbox.wait_published("sound rejected");
+}
