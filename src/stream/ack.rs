@@ -1,5 +1,5 @@
-//! Determines the LSN that may be confirmed. This is the end of the last transaction that has no unacknowledged row in
-//! or before it.
+//! Determines the watermark, which is the end of the last transaction that has no unsettled row in or before it. No
+//! later LSN may be confirmed. A row that Kafka has acknowledged, or that was parked or skipped, counts as delivered.
 //!
 //! Deliveries finish out of order across partitions. A row gets a [`Ticket`] when it is read. The tickets between the
 //! oldest undelivered one and the newest form the *window*, which bounds how much is read ahead. The *watermark*

@@ -1,4 +1,5 @@
-//! The interface through which a feature can hold back a record before the sink gets it.
+//! The interface through which a feature checks a topic before the sink gets its first record. A publisher has at most
+//! one gate, and asks it again every few milliseconds while a record waits. It therefore suits only short checks.
 
 use tokio::time::Instant;
 
@@ -13,9 +14,10 @@ pub trait RecordGate: Send + Sync {
 /// Whether a record may be sent.
 pub enum GateDecision {
     Admitted,
-    /// This record and all later ones may be sent.
+    /// This record and all later ones may be sent, so the publisher drops the gate.
     Open,
     /// The check is in progress, so the record must be offered again.
     Wait,
+    /// The record must not be sent, which stops the publisher.
     Refused(Diagnosis),
 }
