@@ -6,6 +6,7 @@ use kit::*;
 fn the_procedure_erases_the_published_and_the_parked_events_of_a_key() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::with(&postgres, "");
+    postgres.waive_audit(",a,77,", "the procedure deletes the rows of discarded messages");
     outbox.run("setup --create-table");
     // The NULL is parked, and the next event waits behind it.
     outbox.sql.execute(

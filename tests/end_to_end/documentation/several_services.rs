@@ -85,7 +85,6 @@ impl<'a> Service<'a> {
         let mut migration = String::new();
         for line in lines(title, "sh", &self.name) {
             let line = line.replace("db.example:5432", &format!("127.0.0.1:{}", self.postgres.port));
-            let line = line.replace(&format!("User:{}_relay", self.name), &format!("User:{}", self.kafka_user));
             let words = shlex::split(&line).expect("balanced quotes");
             match Vec::from_iter(words.iter().map(String::as_str)).as_slice() {
                 ["export", assignment] => {
@@ -94,7 +93,15 @@ impl<'a> Service<'a> {
                 }
                 ["psql", url, "-c", statement] => Sql::connect(url).execute(statement),
                 ["psql", url, .., "-f", "walpost.sql"] => Sql::connect(url).execute(&migration),
-                ["kafka-acls.sh", "--bootstrap-server", _, arguments @ ..] => self.kafka.acl(&arguments.join(" ")),
+                // The test of the production page runs the tool itself, which takes seconds to start.
+                ["kafka-acls.sh", "--bootstrap-server", _, "--add", "--allow-principal", user, options @ ..] => {
+                    assert_eq!(*user, format!("User:{}_relay", self.name));
+                    let ["--topic", prefix, "--resource-pattern-type", "prefixed", operations @ ..] = options else {
+                        panic!("the test cannot run {line}")
+                    };
+                    let operations = operations.join(" ").replace("--operation", "");
+                    self.kafka.grant(&self.kafka_user, &operations, &format!("{prefix}*"));
+                }
                 ["walpost", arguments @ .., ">", "walpost.sql"] => {
                     migration = self.walpost(&arguments.join(" ")).succeeds(seconds(60)).stdout;
                 }
