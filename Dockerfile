@@ -8,7 +8,10 @@ WORKDIR /build
 COPY Cargo.toml Cargo.lock build.rs ./
 COPY .cargo/config.toml .cargo/config.toml
 COPY tests/Cargo.toml tests/Cargo.toml
-COPY docs/alerts.md docs/parked.md docs/recovery.md docs/slow-relay.md docs/
+COPY docs/alerts.md docs/alerts.md
+COPY docs/parked.md docs/parked.md
+COPY docs/recovery.md docs/recovery.md
+COPY docs/slow-relay.md docs/slow-relay.md
 COPY sql sql
 COPY src src
 # The commit that `walpost version` prints: --build-arg SOURCE_COMMIT=$(git rev-parse HEAD)

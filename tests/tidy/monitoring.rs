@@ -17,7 +17,8 @@ const DASHBOARD: &str = "deploy/grafana/walpost.json";
 const RUNBOOK: &str = "docs/alerts.md";
 
 /// The labels that Prometheus or its users add to every series, and the labels of alerts.
-const GIVEN: &[&str] = &["cluster", "namespace", "job", "instance", "alertname", "alertstate", "severity"];
+const GIVEN: &[&str] =
+    &["cluster", "namespace", "job", "instance", "pod", "node", "team", "alertname", "alertstate", "severity"];
 /// The labels with a fixed set of values, all of which a relay exports from its start.
 const CLOSED: &[&str] = &["state", "status", "target", "doing", "kind", "reason"];
 
