@@ -73,7 +73,11 @@ impl SetupArgs {
             step.sql = block(statement!(setup, entry_if_missing), table, &words);
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Table) {
-            let creation = format!("{}\n{}", step.sql, new_tables::note_statement(table, &name));
+            // The script has created the schema walpost. With the function in it, dropping the table and that schema
+            // leaves nothing that would keep the application's schema dump from loading.
+            let own_function = setup_plan::update_trigger::function(&facts.table_name());
+            let table_sql = step.sql.replace(&own_function, "walpost.reject_update");
+            let creation = format!("{table_sql}\n{}", new_tables::note_statement(table, &name));
             step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
         }
         let title = format!("no role reads events that {name} hides from it");

@@ -66,3 +66,18 @@ fn the_age_of_a_row_matters_only_if_the_migration_did_not_create_its_table() {
         assert_eq!((first.code, &*outbox.published()), (code, expected), "{first:?}");
     }
 }
+
+/// A schema dump could not be loaded again if a function were left.
+#[test]
+fn dropping_the_table_and_the_schema_leaves_no_function_of_the_migration() {
+    let postgres = Postgres::start_major(MAJOR);
+    let functions = "select count(*) from pg_proc";
+    for table in ["", "--partition-by ring"] {
+        let outbox = ShortPayloadOutbox::with(&postgres, "");
+        let before = outbox.sql.number(functions);
+        outbox.sql.execute(&outbox.run(&format!("{PRINT} {table}")).stdout);
+        assert_eq!(outbox.sql.number("select count(*) from pg_trigger where tgrelid = 'outbox_messages'::regclass"), 1);
+        outbox.sql.execute("drop table outbox_messages; drop schema walpost cascade");
+        assert_eq!(outbox.sql.number(functions), before);
+    }
+}

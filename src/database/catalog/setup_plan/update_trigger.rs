@@ -12,7 +12,7 @@ const FILE: &str = include_str!("../../../../sql/122_reject_updates.sql");
 pub(super) const FUNCTION: &str = "outbox_messages_reject_update";
 
 /// Returns the quoted name of the function that belongs to a table.
-pub(super) fn function(table: &TableName) -> String {
+pub(crate) fn function(table: &TableName) -> String {
     super::ring::part(table, "_reject_update")
 }
 
