@@ -13,9 +13,14 @@ use super::redact;
 pub(crate) fn duration(text: &str, min: Duration, max: Duration) -> Result<Duration, String> {
     let value = match text.parse::<u64>() {
         Ok(0) => Duration::ZERO,
-        Ok(number) => return Err(format!("{number} has no unit; write {number}s or {number}ms")),
-        Err(_) => with_units(text)
-            .ok_or_else(|| format!("{} is not a duration such as 500ms, 25s, 1m, 1h or 7d", redact::value(text)))?,
+        Ok(number) => return Err(format!("{number} has no unit; add ms, s, m (minutes), h or d")),
+        Err(_) => with_units(text).ok_or_else(|| {
+            format!(
+                "{} is not a duration such as 500ms, 25s, 1m, 1h or 7d. The unit m means minutes, and months and \
+                 ISO 8601 are not supported",
+                redact::value(text)
+            )
+        })?,
     };
     within(value, min, max, duration_text)
 }
@@ -100,7 +105,7 @@ mod tests {
         ] {
             assert_eq!(read(text), Ok(milliseconds), "{text}");
         }
-        assert!(read("25").unwrap_err().contains("write 25s or 25ms"));
+        assert!(read("25").unwrap_err().contains("25 has no unit; add ms, s"));
         let unclear = ["P6m", "P7D", "PT1S", "1M", "1mo", "1 month", "1y", "1,500s", "12:00:00", "1.000", "1s5"];
         for wrong in ["", "s", "-1s", "1s ago", "31d", "1.5ms", "99999999999999999999s"].into_iter().chain(unclear) {
             assert!(read(wrong).is_err(), "{wrong}");

@@ -142,8 +142,9 @@ fn renamed(new: &str, old: &str, table: &str) -> Diagnosis {
         ),
         format!(
             "set postgres.slot to {old}, and remove a slot that was created by mistake with `walpost teardown --slot \
-             {new}`. To use the new slot on purpose, run `walpost setup --accept-gap`; if it replaces the old one, let \
-             the old relay catch up afterwards, and run `walpost teardown --slot {old}`"
+             {new}`. To use the new slot on purpose, run `walpost setup --slot {new} --accept-gap`. If it replaces the \
+             old one, then run `walpost run --slot {old} --until-caught-up` and `walpost teardown --slot {old}` before \
+             you start a relay for the new slot, so that the order is kept; the events in between arrive twice"
         ),
     )
 }

@@ -167,7 +167,8 @@ impl WatchedTable {
         if is_updated && !std::mem::replace(&mut self.has_warned_of_updates, true) {
             tracing::warn!(
                 "rows of {} are being updated. walpost publishes each row as it was inserted, even if the same \
-                 transaction updates it, and does not send a row again if its mark is removed; `walpost replay` does",
+                 transaction updates it, and does not send a row again if its mark is removed; `walpost replay` does. \
+                 Only a row that waits for its due time is read again",
                 self.name
             );
         }

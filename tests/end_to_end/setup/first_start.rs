@@ -152,3 +152,28 @@ fn the_status_check_fails_for_the_relay_of_another_database() {
         assert_eq!((status.code, status.stdout.contains("another relay")), (code, code == 1), "{status:?}");
     }
 }
+
+#[test]
+fn the_remedy_for_replacing_a_slot_keeps_the_order_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox_with(&postgres, SERIAL);
+    let old = outbox.name.clone();
+    outbox.run(FIRST_RUN);
+    outbox.add("1");
+    outbox.add("2");
+    let said = outbox.set("SLOT", "renamed").refuses(FIRST_RUN, 78);
+    let steps = [
+        "setup --slot renamed --accept-gap".to_owned(),
+        format!("run --slot {old} --until-caught-up"),
+        format!("teardown --slot {old}"),
+    ];
+    assert!(steps.iter().all(|step| said.contains(step)), "{said}");
+    outbox.run(&steps[0]);
+    outbox.add("3");
+    outbox.run(&steps[1]);
+    outbox.run(&format!("{} --yes", steps[2]));
+    outbox.add("4");
+    outbox.catch_up();
+    let published = outbox.published();
+    assert!(["1 2 3 4", "1 2 3 3 4"].contains(&&*published), "{published}");
+}
