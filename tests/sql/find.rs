@@ -97,8 +97,7 @@ async fn messages_are_found_by_key_and_by_message_id() {
     outbox.sql(notes).await;
     assert_eq!(outbox.list(&statement("find", "unsent"), &[&"orders", &"7"]).await, "dead_letter");
 
-    outbox.sql("SET TimeZone = 'UTC'").await;
-    let time = outbox.client.query_one(&statement("find", "time"), &[&"2020-01-01 02:00+01", &1800.0]).await.unwrap();
-    assert_eq!((time.get(0), time.get(1)), ("2020-01-01T00:30:00+00:00", 1_577_838_600_000.0));
+    let is_now = format!("SELECT (({})::timestamptz = now())::text", statement("find", "time"));
+    assert_eq!(outbox.one(&is_now).await, "true");
     outbox.clean_up().await;
 }

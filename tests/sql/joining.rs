@@ -1,6 +1,7 @@
 //! Tests which rows a table brings when it joins the publication, and the questions to the catalog that precede that.
 
 use serde_json::{Value, json};
+use walpost::commands::setup::SetupArgs;
 use walpost::database::catalog::COLUMN_LISTS;
 
 use super::database::*;
@@ -40,7 +41,10 @@ async fn a_new_table_brings_each_unmarked_row_once_and_holds_the_horizon_back() 
     outbox.sql(&insert_into("tenant_b.outbox", "recent")).await;
     outbox.confirm().await;
 
-    let said = outbox.run_setup().await;
+    // The loaded row needs a decision.
+    let accept_gap = SetupArgs { accept_gap: true, yes: true, ..Default::default() };
+    let (result, said) = outbox.setup_with(&outbox.settings, &accept_gap).await;
+    result.unwrap();
     assert!(said.contains("tenant_b.outbox: joined the publication with 3 existing rows"), "{said}");
     let copies = outbox.one("SELECT json_agg(content ORDER BY id)::text FROM copies").await;
     let copies: Vec<Value> = serde_json::from_str(&copies).unwrap();
@@ -54,7 +58,7 @@ async fn a_new_table_brings_each_unmarked_row_once_and_holds_the_horizon_back() 
     assert_eq!([column(&copies[0], "flag"), column(&copies[0], "payload")], [json!([16, "t"]), json!([25, null])]);
 
     assert_eq!(outbox.record().await.horizon, Some(oldest_writer.parse().unwrap()));
-    assert_eq!(outbox.list("SELECT unnest(undecided) FROM walpost.table_lists", &[]).await, table.to_string());
+    assert_eq!(outbox.list("SELECT unnest(undecided) FROM walpost.table_lists", &[]).await, "");
     let published = "SELECT schemaname FROM pg_publication_tables ORDER BY 1";
     assert_eq!(outbox.list(published, &[]).await, "tenant_a tenant_b");
     assert_eq!(outbox.list("SELECT count(*) FROM walpost.joining_rows", &[]).await, "0");

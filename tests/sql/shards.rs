@@ -216,7 +216,8 @@ async fn a_table_that_cannot_be_sharded_is_refused_and_unchanged() {
         .sql("DROP PUBLICATION walpost_1_1; ALTER PUBLICATION walpost SET TABLE outbox_messages WHERE (id > 7)")
         .await;
     let error = database.setup_fails(two()).await;
-    assert!(error.kind() == FailureKind::Decision, "the publication has a user-defined filter: {error:?}");
+    assert_eq!(error.kind(), FailureKind::Configuration, "{error:?}");
+    assert!(error.diagnosis.reason.contains("route.row_filter is not set"), "{error:?}");
     let slots = "SELECT count(*)::text FROM pg_replication_slots WHERE database = current_database()";
     assert_eq!(database.one(slots).await, "1");
     assert_eq!(database.one("SELECT count(*)::text FROM pg_publication").await, "1");
