@@ -472,9 +472,11 @@ mod tests {
     }
 
     #[test]
-    fn exhausted_slots_pass_if_our_slot_exists() {
+    fn exhausted_slots_cause_only_a_warning_if_our_slot_exists() {
         let checks = run(|s| s.slots.push(slot("walpost", false, 0)), 0.0, None);
-        assert!(checks.iter().all(|check| check.outcome == CheckSeverity::Ok), "{checks:?}");
+        let problems = checks.iter().filter(|check| check.outcome != CheckSeverity::Ok);
+        let problems = Vec::from_iter(problems.map(|check| (check.name, check.outcome)));
+        assert_eq!(problems, [("server.slots", CheckSeverity::Warn)]);
     }
 
     #[test]
