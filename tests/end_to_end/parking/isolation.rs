@@ -68,7 +68,6 @@ fn a_large_value_from_a_path_is_parked_by_reference_and_retried() {
     outbox.run("parked retry --all");
     let relay = outbox.walpost("run").spawn();
     outbox.wait_published("corrected");
-    // The time that a message was parked is not a latency of the relay.
-    relay.wait_published(1, seconds(40));
-    assert_eq!(relay.metric("walpost_end_to_end_latency_seconds_count", ""), Some(0.0));
+    // The latency includes a message that was parked.
+    wait_for(seconds(40), "its latency", || relay.metric("walpost_end_to_end_latency_seconds_count", "") == Some(1.0));
 }
