@@ -8,6 +8,15 @@ SELECT message_id, row_identity FROM walpost.unsent_messages WHERE outbox = outb
 -- A FROM list for some of the queries above.
 (queries) entry
 
+-- name: lacks_key
+-- A condition on an entry: its identity is missing, or is not comparable because the key or the table has been replaced.
+CASE WHEN (entry.row_identity ->> 'table_oid')::oid = outbox_oid THEN entry.row_identity -> 'key_columns' <> signature
+     ELSE NOT EXISTS (SELECT FROM pg_class WHERE oid = (entry.row_identity ->> 'table_oid')::oid) END
+
+-- name: has_any_id
+-- Usually every entry has a key, and the first term then spares each of the conditions by_ids a scan of its own.
+EXISTS (SELECT FROM entries WHERE lacks_key) AND (by_ids)
+
 -- name: has_key
 -- This statement and the next two are conditions on a row of the outbox. The planner expects few rows from unnest(), so
 -- it hashes the list once however long it is.
@@ -16,13 +25,8 @@ row_key IN (SELECT unnest(ARRAY(
     WHERE (entry.row_identity ->> 'table_oid')::oid = outbox_oid AND entry.row_identity -> 'key_columns' = signature)))
 
 -- name: has_message_id
--- Matches the entries whose identity is missing, or is not comparable because the key or the table has been replaced. A
--- char(n) id is stored with its padding.
-rtrim(row_id::text) IN (SELECT unnest(ARRAY(
-    SELECT rtrim(entry.message_id) FROM entries
-    WHERE CASE WHEN (entry.row_identity ->> 'table_oid')::oid = outbox_oid
-               THEN entry.row_identity -> 'key_columns' <> signature
-               ELSE NOT EXISTS (SELECT FROM pg_class WHERE oid = (entry.row_identity ->> 'table_oid')::oid) END)))
+-- A char(n) id is stored with its padding.
+rtrim(row_id::text) IN (SELECT unnest(ARRAY(SELECT rtrim(entry.message_id) FROM entries WHERE lacks_key)))
 
 -- name: is_row
 -- A key can be reused, so the row must also be older than the transaction that stored the identity, unless is_exempt.

@@ -57,9 +57,13 @@ impl InspectedOutbox {
         let mut ids: Vec<String> = readers.filter_map(|id| self.mapping.with_server(id).sql()).collect();
         ids.sort();
         ids.dedup();
-        let by_id = ids.iter().map(|id| self.matching(statement!(unsent, has_message_id), kinds, &[("row_id", id)]));
-        let conditions: Vec<String> = by_id.chain([self.matching(statement!(unsent, has_key), kinds, &[])]).collect();
-        format!("(({}) IS TRUE)", conditions.join(" OR "))
+        let lacks_key = self.matching(statement!(unsent, lacks_key), kinds, &[]);
+        let by_id =
+            |id| self.matching(statement!(unsent, has_message_id), kinds, &[("row_id", id), ("lacks_key", &lacks_key)]);
+        let by_ids = Vec::from_iter(ids.iter().map(String::as_str).map(by_id).chain(["false".to_owned()])).join(" OR ");
+        let words = [("by_ids", &*by_ids), ("lacks_key", &lacks_key)];
+        let has_any_id = self.matching(statement!(unsent, has_any_id), kinds, &words);
+        format!("(({has_any_id} OR {}) IS TRUE)", self.matching(statement!(unsent, has_key), kinds, &[]))
     }
 
     /// Returns an SQL condition that is true if the row's message certainly is one of these kinds.
