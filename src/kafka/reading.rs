@@ -4,5 +4,5 @@ pub(crate) mod consumer;
 pub mod read_back;
 pub(crate) mod sample;
 pub mod phantoms;
-pub mod range_reader;
+pub(crate) mod scanner;
 pub mod search;

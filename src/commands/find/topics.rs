@@ -23,7 +23,7 @@ use crate::database::rows::criteria::{RowIds, period_around};
 use crate::diagnosis::Diagnosis;
 use crate::features::phantoms::topic_pattern;
 use crate::kafka::reading::consumer::ConsumedRecord;
-use crate::kafka::reading::sample::SampleError;
+use crate::kafka::reading::scanner::ScanFailure;
 use crate::kafka::reading::search::{Coverage, SearchRange, TopicSearch};
 use crate::message::router::{partition, plain_key};
 use crate::status::metrics::OTHER;
@@ -229,7 +229,7 @@ impl Search<'_> {
         sought: Sought<'_>,
         hash: u32,
         count: u32,
-    ) -> Result<Coverage, SampleError> {
+    ) -> Result<Coverage, ScanFailure> {
         let last = SearchRange {
             topic: range.topic,
             partitions: vec![(count - 1).cast_signed()],
@@ -312,7 +312,7 @@ impl Search<'_> {
         }
     }
 
-    fn read(&mut self, range: &SearchRange<'_>, sought: Sought<'_>) -> Result<Coverage, SampleError> {
+    fn read(&mut self, range: &SearchRange<'_>, sought: Sought<'_>) -> Result<Coverage, ScanFailure> {
         let place = (range.topic.to_owned(), range.partitions.clone());
         if let (Some(coverage), Sought::Rows(_)) = (self.complete.get(&place), sought) {
             return Ok(*coverage);
@@ -387,9 +387,9 @@ impl Search<'_> {
     }
 
     /// Returns the reason why a record from this time on may exist although it was not read.
-    fn doubt(&self, topic: &str, result: &Result<Coverage, SampleError>, since_ms: i64) -> Option<Diagnosis> {
+    fn doubt(&self, topic: &str, result: &Result<Coverage, ScanFailure>, since_ms: i64) -> Option<Diagnosis> {
         let (reason, remedy) = match result {
-            Err(SampleError::Denied) => (
+            Err(ScanFailure::Denied) => (
                 format!("an ACL does not allow reading the topic {topic}"),
                 "grant this principal Read and Describe on the topic, or log in as a consumer",
             ),

@@ -15,7 +15,8 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::predecessor::continuity::compare::is_own;
 use crate::features::predecessor::poller::matching::{self, ExpectedRecord};
-use crate::kafka::reading::sample::{SampleError, SampleSize, TopicSampler};
+use crate::kafka::reading::sample::{SampleSize, TopicSampler};
+use crate::kafka::reading::scanner::ScanFailure;
 use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
 use crate::units::{counted, human_count};
@@ -109,7 +110,7 @@ impl RecordComparer {
             let total_bytes = 8 * BYTES_MAX;
             let size = SampleSize { partitions, records_per_partition, value_bytes, total_bytes, time: READ_TIMEOUT };
             let mut sample = sampler.read(&self.outbox, &topic, size).map_err(|error| {
-                let code = if matches!(error, SampleError::Denied) {
+                let code = if matches!(error, ScanFailure::Denied) {
                     FailureKind::NotPermitted
                 } else {
                     FailureKind::Unreachable

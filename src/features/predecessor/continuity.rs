@@ -17,7 +17,8 @@ use crate::database::catalog;
 use crate::database::rows::reader::TableReader;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::kafka::reading::sample::{SampleError, SampleSize, TopicSampler};
+use crate::kafka::reading::sample::{SampleSize, TopicSampler};
+use crate::kafka::reading::scanner::ScanFailure;
 use crate::message::outbox::Mapping;
 use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
 use crate::names::{TableName, quote_ident};
@@ -70,10 +71,10 @@ async fn check_topic(sampler: &Arc<TopicSampler>, settings: &Arc<Settings>, reco
                 record.topic
             );
             let remedy = match error {
-                SampleError::Denied => {
+                ScanFailure::Denied => {
                     "grant the privilege and run `walpost doctor`, or compare a key and its partition yourself"
                 }
-                SampleError::Failed(_) => "run `walpost doctor` when the brokers are available",
+                ScanFailure::Failed(_) => "run `walpost doctor` when the brokers are available",
             };
             vec![TopicFinding {
                 check: "kafka.existing",
@@ -142,7 +143,7 @@ pub(crate) async fn topic_contents(client: &Client, outbox: &Outbox, tables: &[&
             match sampler.read(&settings, &topic, SampleSize::SMALL) {
                 Ok(sample) if sample.records.is_empty() => {}
                 // The privilege to read is needed only if there are records.
-                Ok(_) | Err(SampleError::Denied) => return TopicContents::HasRecords(topic),
+                Ok(_) | Err(ScanFailure::Denied) => return TopicContents::HasRecords(topic),
                 Err(error) => return TopicContents::Unknown(error.to_string()),
             }
         }

@@ -14,18 +14,17 @@ use rdkafka::consumer::Consumer as _;
 use regex_lite::Regex;
 
 use crate::config::Outbox;
-use crate::kafka::credentials::Credentials;
-use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, connecting_consumer};
-use crate::kafka::reading::range_reader::Partition;
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
 use crate::kafka::reading::read_back::{IdentityHeaders, offsets};
-use crate::kafka::{cluster, properties, worker};
+use crate::kafka::reading::scanner::{self, Partition, TIMEOUT};
+use crate::kafka::{cluster, worker};
 use crate::message::router::PositionToken;
 use crate::units::{Lsn, counted, human_bytes};
 
 mod ranges;
 
 pub(crate) use ranges::PartitionRanges;
-use ranges::{BYTES_MAX, LimitedReader, TIMEOUT};
+use ranges::{BYTES_MAX, LimitedReader};
 
 /// The clock that stamped a record may be this far behind. Its relay may have died with the primary.
 const CLOCK_ERROR_MS: i64 = 30_000;
@@ -147,9 +146,7 @@ impl PhantomQuery {
         read: impl FnOnce(&mut LimitedReader<'_>) -> Result<(), SearchProblem>,
     ) -> Result<(), SearchProblem> {
         IdentityHeaders::of(&self.outbox.headers).ok_or(SearchProblem::NoToken)?;
-        let credentials = Credentials::of(&self.outbox).map_err(SearchProblem::failed)?;
-        let consumer = credentials.open(properties::tail(&self.outbox), connecting_consumer);
-        let consumer = consumer.map_err(SearchProblem::failed)?;
+        let consumer = scanner::open(&self.outbox, |_| {}).map_err(SearchProblem::failed)?;
         let result = match self.cluster_id.clone().zip(cluster::reported_id(consumer.client(), TIMEOUT)) {
             Some((known, reached)) if known != reached => Err(SearchProblem::OtherCluster(known, reached)),
             _ => read(&mut LimitedReader { consumer: &consumer, caller, bytes: 0, denied: Vec::new() }),

@@ -5,18 +5,16 @@ use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::error::RDKafkaErrorCode as Code;
+use rdkafka::{ClientConfig, Offset};
 
 use crate::config::Settings;
-use crate::kafka::context::LastErrorContext;
-use crate::kafka::credentials::{AuthenticatedClient, Credentials};
-use crate::kafka::properties;
-use crate::kafka::reading::consumer::{ConsumedRecord, Consumer, connecting_consumer};
-use crate::kafka::reading::range_reader::RangeReader;
+use crate::kafka::credentials::AuthenticatedClient;
+use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
 use crate::kafka::reading::read_back::offsets;
-use crate::kafka::refusal::{code_of, is_denied, is_missing};
+use crate::kafka::reading::scanner::{self, ScanFailure, Scanner};
+use crate::kafka::refusal::{is_denied, is_missing};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const OFFSETS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,39 +50,14 @@ pub(crate) struct TopicSample {
     pub records: Vec<ConsumedRecord>,
 }
 
-/// Why a topic could not be read.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum SampleError {
-    #[error("walpost's principal lacks the Read privilege on it")]
-    Denied,
-    #[error("{0}")]
-    Failed(Code),
-}
-
-impl From<KafkaError> for SampleError {
-    fn from(error: KafkaError) -> SampleError {
-        code_of(&error).into()
-    }
-}
-
-impl From<Code> for SampleError {
-    fn from(code: Code) -> SampleError {
-        if is_denied(code) { SampleError::Denied } else { SampleError::Failed(code) }
-    }
-}
-
-/// Creates a consumer without a group, so that the broker neither creates its offsets topic nor checks a group's ACLs.
-fn metadata_client(settings: &Settings) -> KafkaResult<AuthenticatedClient<Consumer>> {
-    let mut client_config = properties::tail(settings);
+/// Without a group, the broker neither creates its offsets topic nor checks a group's ACLs.
+fn without_group(client_config: &mut ClientConfig) {
     client_config.remove("group.id");
-    Credentials::of(settings)?.open(client_config, LastErrorContext::create)
 }
 
 /// Returns the number of partitions of each topic that the principal can see.
-pub(crate) fn partition_counts(settings: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, SampleError> {
-    let metadata = metadata_client(settings)?.fetch_metadata(None, timeout)?;
-    let count = |partitions: usize| u32::try_from(partitions).unwrap_or(u32::MAX);
-    Ok(metadata.topics().iter().map(|topic| (topic.name().to_owned(), count(topic.partitions().len()))).collect())
+pub(crate) fn partition_counts(settings: &Settings, timeout: Duration) -> Result<HashMap<String, u32>, ScanFailure> {
+    Ok(scanner::partition_counts(&*scanner::open(settings, without_group)?, timeout)?)
 }
 
 /// The number of a partition, and the offsets of its records.
@@ -96,14 +69,14 @@ fn filled_partitions(
     client: &Consumer,
     partitions: &[(&str, i32)],
     within: Duration,
-) -> Result<Vec<PartitionRange>, SampleError> {
+) -> Result<Vec<PartitionRange>, ScanFailure> {
     let mut ranges = offset_ranges(client, partitions, OFFSETS_TIMEOUT, within);
     if ranges.is_empty() {
         let began = Instant::now();
         ranges = offset_ranges(client, partitions, REQUEST_TIMEOUT, Duration::ZERO);
         // The leaders of a new topic refuse at once.
         if ranges.is_empty() && began.elapsed() >= REQUEST_TIMEOUT {
-            return Err(SampleError::Failed(Code::OperationTimedOut));
+            return Err(ScanFailure::Failed(Code::OperationTimedOut));
         }
     }
     ranges.retain(|(_, range)| !range.is_empty());
@@ -147,11 +120,11 @@ struct SamplerClients {
 }
 
 impl TopicSampler {
-    pub(crate) fn read(&self, settings: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, SampleError> {
+    pub(crate) fn read(&self, settings: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, ScanFailure> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut clients = match kept.take().filter(|clients| !clients.metadata.is_outdated()) {
             Some(clients) => clients,
-            None => SamplerClients { metadata: metadata_client(settings)?, records: None },
+            None => SamplerClients { metadata: scanner::open(settings, without_group)?, records: None },
         };
         // The clients are not used again after an error, because they may hang.
         read(&mut clients, settings, topic, size).inspect(|_| *kept = Some(clients))
@@ -163,7 +136,7 @@ fn read(
     settings: &Settings,
     topic: &str,
     size: SampleSize,
-) -> Result<TopicSample, SampleError> {
+) -> Result<TopicSample, ScanFailure> {
     let metadata = clients.metadata.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
     let Some(found) = metadata.topics().first() else { return Ok(TopicSample::default()) };
     match found.error().map(Code::from) {
@@ -173,7 +146,7 @@ fn read(
         {
             return Ok(TopicSample::default());
         }
-        Some(code) => return Err(SampleError::Failed(code)),
+        Some(code) => return Err(ScanFailure::Failed(code)),
         None => {}
     }
     let partitions = u32::try_from(found.partitions().len()).unwrap_or(u32::MAX);
@@ -185,25 +158,29 @@ fn read(
     }
     let consumer = match &mut clients.records {
         Some(consumer) => consumer,
-        none => none.insert(Credentials::of(settings)?.open(properties::tail(settings), connecting_consumer)?),
+        none => none.insert(scanner::open(settings, |_| {})?),
     };
     // A consumer that is assigned a partition without knowing its leader looks for it only after a delay.
     consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
     let tails = filled.into_iter().map(|(number, Range { start, end })| {
         ((topic.to_owned(), number), start.max(end.saturating_sub(size.records_per_partition))..end)
     });
-    let records = read_records(RangeReader::new(consumer, tails.collect())?, size)?;
+    let records = read_records(Scanner::new(consumer, tails.collect())?, size)?;
     // This stops the fetching.
     consumer.unassign()?;
     Ok(TopicSample { partitions, records })
 }
 
-fn read_records(mut reader: RangeReader<'_>, size: SampleSize) -> Result<Vec<ConsumedRecord>, SampleError> {
+fn read_records(mut scanner: Scanner<'_>, size: SampleSize) -> Result<Vec<ConsumedRecord>, ScanFailure> {
     let mut records = Vec::new();
     let mut bytes = 0;
     let until = Instant::now() + size.time;
-    while reader.unfinished().is_some() && bytes < size.total_bytes && Instant::now() < until {
-        let Some(mut record) = reader.poll().map_err(|error| error.code)? else { continue };
+    while bytes < size.total_bytes {
+        let mut record = match scanner.next(|_| Instant::now() >= until) {
+            Ok(Some(record)) => record,
+            Err(error) if records.is_empty() || error.code != Code::OperationTimedOut => return Err(error.code.into()),
+            Ok(None) | Err(_) => break,
+        };
         if let Some(value) = &mut record.value {
             value.truncate(size.value_bytes);
             value.shrink_to_fit();
@@ -212,9 +189,6 @@ fn read_records(mut reader: RangeReader<'_>, size: SampleSize) -> Result<Vec<Con
         bytes += [&record.key, &record.value].into_iter().chain(headers).flatten().map(Vec::len).sum::<usize>();
         bytes += size_of::<ConsumedRecord>();
         records.push(record);
-    }
-    if records.is_empty() && reader.unfinished().is_some() {
-        return Err(SampleError::Failed(Code::OperationTimedOut));
     }
     Ok(records)
 }

@@ -2,23 +2,18 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::config::Settings;
-use crate::kafka::context::LastErrorContext;
-use crate::kafka::credentials::{AuthenticatedClient, Credentials};
-use crate::kafka::properties;
+use crate::kafka::credentials::AuthenticatedClient;
 use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
-use crate::kafka::reading::range_reader::{Partition, RangeReader};
 use crate::kafka::reading::read_back::offsets;
-use crate::kafka::reading::sample::SampleError;
+use crate::kafka::reading::scanner::{self, Partition, ScanFailure, Scanner, TIMEOUT};
 use crate::kafka::refusal::is_missing;
-
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The records to read from one topic.
 #[derive(Clone, Debug)]
@@ -56,14 +51,10 @@ pub(crate) struct TopicSearch {
 }
 
 impl TopicSearch {
-    pub(crate) fn connect(settings: &Settings) -> Result<TopicSearch, SampleError> {
-        let consumer =
-            Credentials::of(settings)?.open(properties::tail(settings), LastErrorContext::create::<Consumer>)?;
-        let metadata = consumer.fetch_metadata(None, TIMEOUT)?;
-        let topics = metadata.topics().iter().map(|it| (it.name().to_owned(), it.partitions().len() as u32)).collect();
-        let mut client_config = properties::tail(settings);
-        client_config.set("isolation.level", "read_committed");
-        let committed = Credentials::of(settings)?.open(client_config, LastErrorContext::create::<Consumer>)?;
+    pub(crate) fn connect(settings: &Settings) -> Result<TopicSearch, ScanFailure> {
+        let consumer = scanner::open(settings, |_| {})?;
+        let topics = scanner::partition_counts(&consumer, TIMEOUT)?;
+        let committed = scanner::open(settings, |config| _ = config.set("isolation.level", "read_committed"))?;
         Ok(TopicSearch { consumer, committed, topics })
     }
 
@@ -72,14 +63,14 @@ impl TopicSearch {
     }
 
     /// Returns zero if the topic does not exist.
-    pub(crate) fn partitions(&self, topic: &str) -> Result<u32, SampleError> {
+    pub(crate) fn partitions(&self, topic: &str) -> Result<u32, ScanFailure> {
         if let Some(count) = self.topics.get(topic) {
             return Ok(*count);
         }
         let metadata = self.consumer.fetch_metadata(Some(topic), TIMEOUT)?;
         match metadata.topics().first().map(|found| (found.error().map(Code::from), found.partitions().len())) {
             Some((None, count)) => Ok(count as u32),
-            Some((Some(code), _)) if !is_missing(code) => Err(SampleError::from(code)),
+            Some((Some(code), _)) if !is_missing(code) => Err(ScanFailure::from(code)),
             _ => Ok(0),
         }
     }
@@ -89,7 +80,7 @@ impl TopicSearch {
         &self,
         range: &SearchRange<'_>,
         mut visit: impl FnMut(ConsumedRecord) -> bool,
-    ) -> Result<Coverage, SampleError> {
+    ) -> Result<Coverage, ScanFailure> {
         let partitions = Vec::from_iter(range.partitions.iter().map(|number| (range.topic, *number)));
         let fetch = |which| {
             let mut found = offsets::fetch(&self.consumer, &partitions, which, Instant::now() + TIMEOUT);
@@ -97,7 +88,7 @@ impl TopicSearch {
                 .iter()
                 .filter_map(|it| found.remove(it))
                 .collect::<Result<Vec<i64>, _>>()
-                .map_err(|problem| SampleError::from(problem.code))
+                .map_err(|problem| ScanFailure::from(problem.code))
         };
         let (firsts, lasts) = (fetch(Offset::Beginning)?, fetch(Offset::End)?);
         let starts = if range.period.start > 0 { fetch(Offset::Offset(range.period.start))? } else { firsts.clone() };
@@ -123,40 +114,29 @@ impl TopicSearch {
             }
         }
         let offsets: u64 = open.values().map(|offsets| offsets.end.abs_diff(offsets.start)).sum();
-        let mut reader = RangeReader::new(&self.committed, open)?;
-        while reader.unfinished().is_some() {
-            match reader.poll().map_err(|error| error.code)? {
-                Some(record) => {
-                    if let Some(from) = trimmed.get_mut(&record.partition) {
-                        *from = record.timestamp.unwrap_or(i64::MAX).min(*from);
-                    }
-                    coverage.records += 1;
-                    coverage.oldest_ms = coverage.oldest_ms.into_iter().chain(record.timestamp).min();
-                    if !visit(record) {
-                        preceding.clear();
-                        break;
-                    }
-                }
-                None if reader.silence() > TIMEOUT => return Err(SampleError::Failed(Code::OperationTimedOut)),
-                None => {}
+        let mut scanner = Scanner::new(&self.committed, open)?;
+        while let Some(record) = scanner.next(Scanner::is_silent).map_err(|error| error.code)? {
+            if let Some(from) = trimmed.get_mut(&record.partition) {
+                *from = record.timestamp.unwrap_or(i64::MAX).min(*from);
+            }
+            coverage.records += 1;
+            coverage.oldest_ms = coverage.oldest_ms.into_iter().chain(record.timestamp).min();
+            if !visit(record) {
+                preceding.clear();
+                break;
             }
         }
         // The period begins at its first remaining record, so the range omits the offsets of removed ones before that.
-        coverage.has_holes =
-            reader.unfinished().is_none() && (coverage.records < offsets || self.lacks_a_record(preceding)?);
+        coverage.has_holes = scanner.is_finished() && (coverage.records < offsets || self.lacks_a_record(preceding)?);
         Ok(Coverage { retained_from: trimmed.into_values().max(), ..coverage })
     }
 
     /// Returns whether one of these ranges, which have one offset each, has no record.
-    fn lacks_a_record(&self, ranges: HashMap<Partition, Range<i64>>) -> Result<bool, SampleError> {
+    fn lacks_a_record(&self, ranges: HashMap<Partition, Range<i64>>) -> Result<bool, ScanFailure> {
         let mut missing = ranges.len();
-        let mut reader = RangeReader::new(&self.consumer, ranges)?;
-        while reader.unfinished().is_some() {
-            match reader.poll().map_err(|error| error.code)? {
-                Some(_) => missing -= 1,
-                None if reader.silence() > TIMEOUT => return Err(SampleError::Failed(Code::OperationTimedOut)),
-                None => {}
-            }
+        let mut scanner = Scanner::new(&self.consumer, ranges)?;
+        while scanner.next(Scanner::is_silent).map_err(|error| error.code)?.is_some() {
+            missing -= 1;
         }
         self.consumer.unassign()?;
         Ok(missing > 0)

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Weak;
-use std::time::Duration;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use super::SearchProblem;
 use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
-use crate::kafka::reading::range_reader::{Partition, RangeError, RangeReader};
+use crate::kafka::reading::scanner::{Partition, RangeError, Scanner};
 use crate::kafka::refusal::is_missing;
 
 pub(super) const BYTES_MAX: u64 = 4 << 30;
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 const PARTITIONS_AT_ONCE: usize = 500;
 
 pub(crate) type PartitionRanges = BTreeMap<Partition, Range<i64>>;
@@ -36,29 +34,29 @@ impl LimitedReader<'_> {
     ) -> Result<(), SearchProblem> {
         let ranges = Vec::from_iter(ranges.clone().into_iter().filter(|((topic, _), _)| !self.denied.contains(topic)));
         for group in ranges.chunks(PARTITIONS_AT_ONCE) {
-            let mut reader =
-                RangeReader::new(self.consumer, group.iter().cloned().collect()).map_err(SearchProblem::failed)?;
-            while let Some((topic, number)) = reader.unfinished() {
-                if self.bytes + reader.bytes > BYTES_MAX {
+            let mut scanner =
+                Scanner::new(self.consumer, group.iter().cloned().collect()).map_err(SearchProblem::failed)?;
+            while !scanner.is_finished() {
+                if self.bytes + scanner.bytes > BYTES_MAX {
                     return Err(SearchProblem::Limit);
                 }
-                if reader.silence() > TIMEOUT || self.caller.strong_count() == 0 {
-                    return Err(SearchProblem::failed(format!("partition {number} of {topic:?} does not respond")));
-                }
-                match reader.poll() {
+                match scanner.next(|scanner| scanner.is_silent() || self.caller.strong_count() == 0) {
                     Ok(Some(record)) => visit(record),
+                    Err(RangeError { code: Code::OperationTimedOut, partition: Some((topic, number)) }) => {
+                        return Err(SearchProblem::failed(format!("partition {number} of {topic:?} does not respond")));
+                    }
                     Err(RangeError { code: Code::TopicAuthorizationFailed, partition: Some((topic, _)) }) => {
-                        reader.skip(|partition| partition.0 == topic);
+                        scanner.skip(|partition| partition.0 == topic);
                         self.denied.push(topic);
                     }
                     Err(RangeError { code, partition: Some(missing) }) if is_missing(code) => {
-                        reader.skip(|partition| *partition == missing);
+                        scanner.skip(|partition| *partition == missing);
                     }
                     // librdkafka retries after other errors.
                     Ok(None) | Err(_) => {}
                 }
             }
-            self.bytes += reader.bytes;
+            self.bytes += scanner.bytes;
         }
         Ok(())
     }
