@@ -1,6 +1,6 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check clippy lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-incidents bench-scheduled bench-ring bench-short bench-rows clean
+.PHONY: help deps test-deps programs build package check clippy lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-incidents bench-scheduled bench-ring bench-short bench-rows bench-width clean
 
 # `make test` uses the oldest and the newest version of Postgres, and the first seeds of the simulation.
 quick_majors := 14 19
@@ -232,6 +232,10 @@ bench-short: ## an alias for `make bench form=short`
 
 bench-rows: ## the cost of a row in each stage, without servers, compared with the previous commit (base=COMMIT)
 	@scripts/bench-rows $(base)
+
+bench-width: ## the costs of the commands and modes at two sizes; needs the broker of scripts/stack
+	cargo build --locked --release
+	@scripts/bench-width $(target)/release/walpost
 
 demo: ## relay sample orders from a real Postgres to a real Kafka
 	@scripts/demo
