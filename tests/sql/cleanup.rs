@@ -22,7 +22,10 @@ async fn only_old_rows_that_the_horizon_covers_are_deleted() {
 
     let preview = outbox.prune("--dry-run").await.unwrap();
     assert_eq!(preview["would_delete"], 1);
-    assert_eq!(preview["kept"], json!({ "parked": 1, "unsent": 1, "filtered": 0, "unconfirmed": 2, "unknown": 1 }));
+    assert_eq!(
+        preview["kept"],
+        json!({ "parked": 1, "unsent": 1, "waiting": 0, "filtered": 0, "unconfirmed": 2, "unknown": 1 })
+    );
     assert_eq!(outbox.prune("--yes").await.unwrap()["deleted"], 1);
     assert_eq!(outbox.names().await, "earlier parked skipped young updated unconfirmed");
     outbox.prune("--yes --include-earlier").await.unwrap();
