@@ -135,7 +135,7 @@ def check_verdict(team: Team, page: Path, output: str, file: Block) -> None:
     masked = lambda text: re.sub(r"\d+ records", "N records", " ".join(text.split()))
     expect(masked(team.localize(page.read_text().split("```text\n")[1].split("```")[0])), masked(output))
     assert re.findall(r"(?m)^fail +(\S+)", output) == ["publication.exists", "slot.position"], output
-    proposed = "\n".join(output.split("run this command again:\n")[1].splitlines()[:-1])
+    proposed = output.split("run this command again:\n")[1].split("Begin with the failures above")[0]
     saved = tomllib.loads(team.localize(file.text))
     del saved["kafka"]
     assert tomllib.loads(proposed) == saved, proposed
