@@ -85,7 +85,7 @@ fn a_streaming_relay_serves_probes_status_and_metrics() {
         let missing: Vec<_> = used.difference(&shown).collect();
         assert!(missing.is_empty(), "{file} uses what the relay does not show: {missing:?}");
     }
-    let place = format!("/{}\",slot=\"{}\"}} 1\n", fixture.name, fixture.name);
+    let place = format!("/{}\",relay=\"walpost\",slot=\"{}\"}} 1\n", fixture.name, fixture.name);
     assert!(metrics.contains(&place), "replicas of an outbox cannot be told from others: {metrics}");
     assert!(relay.metric("walpost_last_prune_timestamp_seconds", "").is_some_and(|at| at > 1e9), "nothing is pruned");
 
