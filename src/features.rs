@@ -3,8 +3,8 @@
 //!
 //! 1. It runs beside a session. `src/relay/control/postgres.rs` calls it from the control connection, or it has a task
 //!    of its own.
-//! 2. It passes other rows to the stream's publisher, through [`republish`].
-//! 3. It checks a topic before its first record, as the [`RecordGate`](crate::stream::window::gate::RecordGate).
+//! 2. It passes other rows to the stream's publisher, through `republish`.
+//! 3. It checks a topic before its first record, as the `RecordGate`.
 //!
 //! Its statements are in `sql/statements/`, and its arguments and output in `src/commands/`.
 

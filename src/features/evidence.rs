@@ -1,7 +1,7 @@
 //! Decides which rows of the outbox are known to be in Kafka. Every command that marks, deletes or drops rows relies on
 //! this module.
 //!
-//! It attaches to the stream only as data: [`receipt_policy`] tells each session which rows need a receipt.
+//! It attaches to the stream only as data: `receipt_policy` tells each session which rows need a receipt.
 //!
 //! There are two kinds of evidence. A *receipt* identifies a row as it was sent. The *horizon* covers all rows of older
 //! transactions, but only in a plain table, where every such row must have been in the stream. A row without evidence

@@ -1,8 +1,8 @@
 //! Publishes rows from the outbox tables when the slot cannot send them, and lets the stream continue without a hole.
-//! It passes them to [`republish`](super::republish), between two sessions or for a command. This module returns values
+//! It passes them to `republish`, between two sessions or for a command. This module returns values
 //! and logs. It never prints, prompts or chooses an exit code.
 //!
-//! A [`RecoveryKind`] says who has asked. `decision` and `selection` have the rules, without I/O. `plan`, `rows`,
+//! A `RecoveryKind` says who has asked. `decision` and `selection` have the rules, without I/O. `plan`, `rows`,
 //! `former_tables` and `rewritten_history` collect their facts. `execute` changes the checkpoint and publishes, with
 //! the slot from `new_slot` and the stored `progress`. A relay enters through `automatic` if its slot is lost, and
 //! through `first_rows` if it has started before its tables existed.

@@ -1,7 +1,7 @@
 //! Selects the rows that `walpost replay` publishes, and finds the keys whose newest event the table cannot vouch for.
 //! A replay needs no evidence, but it leaves out the rows that must not be sent.
 //!
-//! Only the command uses it, and passes the rows to [`republish`](super::republish).
+//! Only the command uses it, and passes the rows to `republish`.
 //!
 //! Postgres keeps each selection in a cursor, so the command's memory does not depend on the number of rows.
 

@@ -9,7 +9,7 @@ use tokio_postgres::types::Type;
 
 use super::SqlError;
 
-/// The client of one connection. The functions of [`super::query`] run statements on it.
+/// The client of one connection. The functions of `super::query` run statements on it.
 #[derive(Debug)]
 pub struct Client {
     driver: tokio_postgres::Client,

@@ -1,6 +1,6 @@
 //! Marks or deletes the published rows of a table, and decides which rows it keeps. No message ever waits for cleanup.
 //!
-//! [`crate::features::cleanup::by_receipts`] applies a [`Cleaner`] to the rows that have receipts, and [`crate::features::cleanup::by_horizon`] to those that the
+//! `by_receipts` applies a `Cleaner` to the rows that have receipts, and `by_horizon` to those that the
 //! horizon covers.
 
 use std::fmt;
