@@ -22,6 +22,7 @@ use crate::postgres::query::{self, Params, QueryError};
 use crate::sql::fill;
 
 mod key_ends;
+pub(crate) mod not_due;
 mod rows;
 mod summary;
 pub(crate) mod undelivered;
@@ -81,6 +82,8 @@ struct ReplayLayout {
     named_keys: String,
     /// Whether the user has named each chosen row by its id.
     names_rows: bool,
+    /// The condition for the rows that are not due yet.
+    is_not_due: String,
     scan: ScanKind,
 }
 
@@ -101,11 +104,12 @@ struct Reach {
     keys: Option<Vec<String>>,
 }
 
-/// Selects the chosen rows. With `rules`, all later rows of their keys are included.
+/// Selects the chosen rows, except those that meet `is_not_due`. With `rules`, all later rows of their keys are included.
 pub async fn rows(
     client: &Client,
     outbox: &InspectedOutbox,
     criteria: &RowCriteria,
+    is_not_due: &str,
     scan: ScanKind,
     rules: Option<KeyRules>,
 ) -> Result<RowsToReplay, ReplayFilterError> {
@@ -126,6 +130,7 @@ pub async fn rows(
         rules,
         named_keys,
         names_rows: matches!(criteria.ids, Some(RowIds::One(_))) || !criteria.message_ids.is_empty(),
+        is_not_due: is_not_due.to_owned(),
         scan,
     });
     let choice = Choice { chosen: &chosen, ids: &[], sent_at: None };
@@ -201,10 +206,12 @@ impl ReplayLayout {
         if let Some(horizon) = sent_at {
             in_range += &format!(" AND ({} OR {chosen})", selection::written_since(horizon));
         }
-        in_range = format!("({in_range}) AND NOT {}", outbox.is_waiting());
+        in_range = format!("({in_range}) AND NOT {}", self.is_not_due);
         let [is_parked, is_discarded, is_withheld] = self.unsent_conditions(client, outbox, chosen).await?;
         // The first selection has settled these two questions for its keys.
         let first_checks = if sent_at.is_none() { self.checks() } else { None };
+        let is_undelivered =
+            first_checks.map_or("false".to_owned(), |it| format!("{} AND NOT {}", it.is_undelivered, self.is_not_due));
         let words = [
             ("in_range", &*in_range),
             ("has_chosen_key", &has_chosen_key),
@@ -220,7 +227,7 @@ impl ReplayLayout {
             ("is_discarded", &is_discarded),
             ("is_withheld", &is_withheld),
             ("is_recent", first_checks.map_or("true", |checks| &checks.is_recent)),
-            ("is_undelivered", first_checks.map_or("false", |checks| &checks.is_undelivered)),
+            ("is_undelivered", &is_undelivered),
             ("is_checked", &self.checks().is_some().to_string()),
             ("is_exact", &self.rules.as_ref().is_none_or(|rules| rules.is_exact).to_string()),
             ("were_sent", &sent_at.is_some().to_string()),

@@ -25,7 +25,8 @@ async fn ids(outbox: &TestOutbox, rows: &RowsToReplay) -> String {
 /// Returns the ids of the selected rows, and how many parked, discarded and filtered rows are left out.
 async fn select(outbox: &TestOutbox, criteria: &RowCriteria, key: Option<&str>) -> (String, [u64; 3]) {
     let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
-    let rows = replay::rows(&outbox.client, &inspected, criteria, ScanKind::Cheap, key.map(rules)).await.unwrap();
+    let rows =
+        replay::rows(&outbox.client, &inspected, criteria, "false", ScanKind::Cheap, key.map(rules)).await.unwrap();
     let left_out = rows.summary.left_out;
     (ids(outbox, &rows).await, [left_out.parked, left_out.discarded, left_out.filtered])
 }
@@ -40,7 +41,8 @@ async fn a_key_is_in_doubt_if_its_last_row_is_old_or_an_undelivered_row_precedes
     // If a key stands for several, any of its rows can be the last one.
     for (is_exact, pruned) in [(true, "b"), (false, "b d")] {
         let rules = KeyRules { is_exact, checks: Some(checks.clone()), ..rules("aggregate_id") };
-        let rows = replay::rows(&outbox.client, &inspected, &criteria, ScanKind::Cheap, Some(rules)).await.unwrap();
+        let rows =
+            replay::rows(&outbox.client, &inspected, &criteria, "false", ScanKind::Cheap, Some(rules)).await.unwrap();
         let doubts = Vec::from_iter(rows.summary.doubts.iter().map(|(doubt, keys)| (*doubt, keys.first.join(" "))));
         assert_eq!(doubts, [(Doubt::Pruned, pruned.to_owned()), (Doubt::Overtaking, "c".to_owned())]);
     }
@@ -54,7 +56,9 @@ async fn a_large_selection_is_read_in_pages_and_its_keys_in_portions() {
     outbox.sql(&format!("{insert} FROM generate_series(1, 12000) n")).await;
     let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
     let (client, criteria) = (&outbox.client, RowCriteria::default());
-    let rows = replay::rows(client, &inspected, &criteria, ScanKind::Cheap, Some(rules("aggregate_id"))).await.unwrap();
+    let rows = replay::rows(client, &inspected, &criteria, "false", ScanKind::Cheap, Some(rules("aggregate_id")))
+        .await
+        .unwrap();
     assert_eq!(ids(&outbox, &rows).await, Vec::from_iter((1..=12_000).map(|id| id.to_string())).join(" "));
     outbox.sql(&format!("{insert} FROM unnest('{{12000, 1, 5001}}'::int[]) n")).await;
     let mut pages = rows.pages(client);
@@ -109,7 +113,9 @@ async fn the_successors_of_a_selection_are_the_newer_rows_of_its_keys() {
     outbox.add("a1 b1 a2 c1 d1").await;
     let inspected = outbox.cleaner(CleanupMode::Delete { older_than: Duration::ZERO }).await.outbox;
     let (client, criteria) = (&outbox.client, RowCriteria { ids: Some(RowIds::Range(1, 4)), ..RowCriteria::default() });
-    let sent = replay::rows(client, &inspected, &criteria, ScanKind::Cheap, Some(rules("aggregate_id"))).await.unwrap();
+    let sent = replay::rows(client, &inspected, &criteria, "false", ScanKind::Cheap, Some(rules("aggregate_id")))
+        .await
+        .unwrap();
     outbox.add("a3 d2 c2 a4").await;
     outbox.sql("DELETE FROM outbox_messages WHERE id = 4").await;
     let ends = sent.pages(client).next_key_ends(usize::MAX).await.unwrap();

@@ -196,7 +196,8 @@ impl Selector<'_> {
         }
         let condition = criteria.sql(facts, mapping, Readings::Either)?;
         let scan = plan_scan(session, facts, mapping, criteria, &condition).await?;
-        let mut rows = replay::rows(session, &outbox, criteria, scan, rules).await?;
+        let is_not_due = replay::not_due::condition(session, table, &outbox).await?;
+        let mut rows = replay::rows(session, &outbox, criteria, &is_not_due, scan, rules).await?;
         if rows.has_matches() {
             self.missing.note_rows(session, (facts, mapping), criteria, &condition, scan).await?;
         }

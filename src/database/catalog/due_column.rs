@@ -6,7 +6,7 @@ use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping, is_schedule};
 use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::oid::{DATE, INTEGERS, TIMES, TIMESTAMP};
+use crate::pgoutput::oid::{DATE, INTEGERS, TIMES, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::{Client, QueryError, grants_command, query};
 
 /// The alternative to every remedy for a due column.
@@ -18,6 +18,8 @@ pub(crate) struct DueColumnFacts {
     pub column: ColumnFacts,
     /// The quoted column of the creation time, if it is a timestamp without a zone.
     pub local_creation: Option<String>,
+    /// The quoted column of the creation time, if it is a timestamp with a zone.
+    absolute_creation: Option<String>,
     zone: Option<String>,
 }
 
@@ -25,8 +27,13 @@ impl DueColumnFacts {
     pub(crate) fn of(table: &Table, facts: &TableFacts, mapping: &Mapping) -> Option<DueColumnFacts> {
         let column = facts.column(mapping.column_name(Field::AvailableAt)?)?.clone();
         let created = mapping.column_name(Field::CreatedAt).and_then(|name| facts.column(name));
-        let local_creation = created.filter(|it| it.value_type_oid == TIMESTAMP).map(|it| quote_ident(&it.name));
-        Some(DueColumnFacts { column, local_creation, zone: table.own.columns.time_zone.clone() })
+        let creation_of = |type_oid| created.filter(|it| it.value_type_oid == type_oid).map(|it| quote_ident(&it.name));
+        Some(DueColumnFacts {
+            column,
+            local_creation: creation_of(TIMESTAMP),
+            absolute_creation: creation_of(TIMESTAMPTZ),
+            zone: table.own.columns.time_zone.clone(),
+        })
     }
 
     fn has_no_zone(&self) -> bool {
@@ -52,6 +59,16 @@ impl DueColumnFacts {
             name
         };
         format!("coalesce({time}, '-infinity')")
+    }
+
+    /// Returns the SQL condition that a row is due more than two seconds after both the present and its creation.
+    pub(crate) fn is_future(&self, offset: &str) -> String {
+        if !is_time(&self.column) {
+            return "false".to_owned();
+        }
+        let local = self.local_creation.iter().map(|time| format!("{time} AT TIME ZONE {}", self.zone_sql(offset)));
+        let times = Vec::from_iter(local.chain(self.absolute_creation.clone()).chain(["now()".to_owned()]));
+        format!("{} > greatest({}) + interval '2 s'", self.sql(offset), times.join(", "))
     }
 
     /// Returns the SQL expression for the present time as the application writes it, if the due time has no zone.

@@ -45,7 +45,6 @@ pub(crate) async fn in_slots(
     }
     let is_unsent = outbox.is_unsent(&[UnsentKind::Parked, UnsentKind::Discarded, UnsentKind::Withheld]);
     let mut conditions = vec![format!("({})", of_slots.join(" OR ")), outbox.passes(), format!("NOT {is_unsent}")];
-    conditions.push(format!("NOT {}", outbox.is_waiting()));
     conditions.extend(outbox.scope.first_id.as_ref().map(|(id, first)| format!("{} >= {first}", quote_ident(id))));
     let before_slot = pre_slot_rows::read(client, &outbox.name, outbox.table.oid).await?;
     conditions.extend(before_slot.map(|rows| format!("NOT ({})", rows.condition())));

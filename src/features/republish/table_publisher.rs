@@ -278,7 +278,7 @@ impl<'a> TablePublisher<'a> {
     /// Determines the moment with which due times are compared. It must be close to that of the reader's snapshot, because
     /// the application can cancel a row until it is due. Without an offset, the relay determines one later.
     async fn find_moment(&self, source: &mut ValidatedTable<'_>) {
-        // A replay has no store, and selects no row that is waiting.
+        // A replay has no store, and selects only rows that are due.
         let Some((parking_client, _)) = &self.store else { return };
         if source.layout.mapping.found(Field::AvailableAt).is_none() {
             return;

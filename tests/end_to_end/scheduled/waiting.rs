@@ -145,6 +145,63 @@ fn a_waiting_row_survives_a_backfill_a_lost_slot_a_replay_and_the_way_back_slow(
 }
 
 #[test]
+fn a_replay_omits_a_future_row_that_is_not_listed() {
+    let postgres = Postgres::start_major(MAJOR);
+    postgres.waive_audit("marked", "the application's own mark cancels the event");
+    for time_type in ["timestamptz", "timestamp"] {
+        let outbox = outbox_with(&postgres, time_type);
+        outbox.sql.execute("set timezone = 'America/New_York'");
+        outbox.run("setup");
+        delay(&outbox, "1 day", "cancelled");
+        outbox.add("a");
+        outbox.sql.execute("update outbox_messages set published_at = now() where payload = 'cancelled'");
+        outbox.catch_up();
+        outbox.catch_up();
+        assert_eq!(outbox.sql.number(ENTRIES), 0);
+        delay(&outbox, "1 hour", "unread");
+        outbox.add("b");
+        // The unread row is not overtaken either.
+        outbox.run("replay --id 4 --yes");
+        outbox.run("replay --key k --yes");
+        assert_eq!(outbox.published(), "a b a b", "{time_type}");
+    }
+}
+
+#[test]
+fn a_waiting_row_survives_the_loss_of_the_leader_and_of_the_primary_slow() {
+    let mut primary = Postgres::start_major(MAJOR);
+    let replica = primary.copy(true, &[]);
+    let mut outbox = outbox_with(&primary, "timestamptz");
+    outbox.run("setup");
+    let hosts = format!("127.0.0.1:{},127.0.0.1:{}", primary.port, replica.port);
+    outbox.set("DATABASE_URL", &format!("postgres://postgres@{hosts}/{}?target_session_attrs=read-write", outbox.name));
+    let leader = outbox.walpost("run").spawn();
+    leader.wait_streaming();
+    let standby = outbox.walpost("run").spawn();
+    standby.wait_state("standby", seconds(30));
+    delay(&outbox, "1 day", "a b never");
+    wait_entries(&outbox, 3);
+    leader.kill9();
+    make_due(&outbox, "a");
+    outbox.wait_first_arrivals("a");
+
+    standby.pause();
+    delay(&outbox, "1 day", "unlisted");
+    let end = outbox.sql.value("select pg_current_wal_flush_lsn()");
+    let server = replica.sql("postgres");
+    wait_for(seconds(30), "the replica", || server.is_true(&format!("select pg_last_wal_replay_lsn() >= '{end}'")));
+    primary.kill9();
+    assert!(server.is_true("select pg_promote(true, 60)"));
+    standby.resume();
+    outbox.sql = replica.sql(&outbox.name);
+    make_due(&outbox, "b");
+    outbox.wait_first_arrivals("a b");
+    wait_entries(&outbox, 2);
+    make_due(&outbox, "unlisted");
+    outbox.wait_first_arrivals("a b unlisted");
+}
+
+#[test]
 fn the_rows_of_shards_and_of_joining_and_blocked_tables_wait_too_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let sharded = outbox_with(&postgres, "timestamptz");
