@@ -163,7 +163,7 @@ impl PruneArgs {
         if is_by_key && cleaner.count(session, evidence).await?.without_evidence() == 0 {
             expect_last_rows_to_go(session, table, cleaner, older_than).await;
         } else {
-            expect_deletion(session, table, cleaner, older_than).await;
+            expect_deletion(session, table, cleaner, older_than).await?;
         }
         let deleted = self.delete_rows(session, cleaner, evidence, expected).await?;
         let kept = cleaner.count(session, evidence).await?;
@@ -271,12 +271,12 @@ fn no_age() -> Failure {
     Failure::new(FailureKind::Usage, "no age is specified", "pass --older-than 7d, or set prune.older_than")
 }
 
-/// Notes the age from which this command deletes rows, for a later replay and for a recovery.
-async fn expect_deletion(session: &SqlSession, table: &Table, cleaner: &Cleaner, older_than: Duration) {
-    if let Err(error) = pruning::note_command(session, table, &cleaner.outbox.table, older_than).await {
-        tracing::warn!("a later replay will not know that this command has deleted rows: {error}");
-    }
+/// Notes the age from which this command deletes rows, for a later replay and for a recovery. No row may be deleted
+/// without that note, because a replay could then end a key with an old event.
+async fn expect_deletion(session: &SqlSession, table: &Table, cleaner: &Cleaner, older_than: Duration) -> Fallible {
+    pruning::note_command(session, table, &cleaner.outbox.table, older_than).await?;
     expect_last_rows_to_go(session, table, cleaner, older_than).await;
+    Ok(())
 }
 
 /// Notes that this command may delete the last published rows, so that their absence prevents no automatic recovery.

@@ -55,7 +55,7 @@ impl PruneArgs {
             }
         }
         created.extend(days::create_ahead(session, facts).await?);
-        expect_deletion(session, table, cleaner, older_than).await;
+        expect_deletion(session, table, cleaner, older_than).await?;
         let pruned = days::drop_published(session, cleaner, evidence, old).await?;
         // The receipts of the dropped rows are no longer needed.
         let mut receipts = ReceiptScan::default();
@@ -118,7 +118,7 @@ impl PruneArgs {
                 return Err(unavailable.into());
             }
         };
-        expect_deletion(session, table, cleaner, older_than).await;
+        expect_deletion(session, table, cleaner, older_than).await?;
         let mut pruned = PrunedPartitions::default();
         for partition in ring.old(older_than) {
             let obstacle = ring.empty(session, cleaner, &evidence, &partition).await?;

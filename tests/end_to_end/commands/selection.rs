@@ -147,3 +147,25 @@ fn pruning_a_key_names_the_age_that_applies() {
     outbox.run("prune --key k --yes --older-than 0s");
     assert_eq!(outbox.in_table("true"), "");
 }
+
+#[test]
+fn pruning_deletes_nothing_that_a_later_replay_would_not_know_about() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("a");
+    outbox.wait_published("a");
+    outbox.wait_horizon();
+    relay.stop();
+    let (role, url) = outbox.role(&postgres);
+    outbox.walpost(&format!("setup --grants {role}")).env("WALPOST_PRUNE_OLDER_THAN", "7d").succeeds(seconds(60));
+    let prune = outbox.walpost("prune --older-than 0s --yes").env("WALPOST_DATABASE_URL", &url);
+
+    outbox.sql.execute(&format!("revoke insert on walpost.definitions from {role}"));
+    let refused = prune.output(seconds(60));
+    assert_eq!((refused.code, outbox.in_table("true").as_str()), (77, "a"), "{refused:?}");
+    outbox.sql.execute(&format!("grant insert on walpost.definitions to {role}"));
+    prune.succeeds(seconds(60));
+    assert_eq!(outbox.in_table("true"), "");
+}
