@@ -211,7 +211,7 @@ pub(crate) fn warnings(table: &Table, facts: &TableFacts) -> Vec<Diagnosis> {
             facts.sql(),
             quote_ident(&column.name)
         );
-        let remedy = "put {topic} into the template, as in staging.{topic}, or remove the setting";
+        let remedy = "remove the setting; to put a prefix before each row's topic, set topics.prefix";
         Router::of_table(table).ok()?.overrides_template(&relation, &mapping).then(|| Diagnosis::new(reason, remedy))
     };
     Mapping::warnings(&relation, table).into_iter().chain(unused_template()).collect()
