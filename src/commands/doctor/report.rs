@@ -410,10 +410,13 @@ Begin with the failures above: slot
         let text = problems(vec![
             warning("table.rows", "included", 1),
             warning("table.rows", "other table", 2),
-            warning("table.headers", "differ", 1),
+            warning("table.schema_prefix", "differ", 1),
             warning(switch::NAME, "would differ", 1).including(vec!["table.rows"]),
         ]);
-        assert!(!text.contains("included") && text.contains("other table") && text.contains("table.headers"), "{text}");
+        assert!(
+            !text.contains("included") && text.contains("other table") && text.contains("table.schema_prefix"),
+            "{text}"
+        );
     }
 
     #[test]

@@ -25,7 +25,6 @@ use crate::pgoutput::Row;
 use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;
 
-mod headers;
 mod schema_prefix;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -158,7 +157,6 @@ impl TableSample {
             let rows = counted(self.rows.len() as u64, "recent row");
             checks.push(CheckResult::ok(ROWS, format!("{rows} of {} can be sent", self.facts.sql())));
         }
-        checks.extend(headers::check(self));
         checks.extend(schema_prefix::check(self));
         checks.into_iter().map(|check| check.about(self.object())).collect()
     }

@@ -89,15 +89,13 @@ fn a_polling_relay_that_still_deletes_rows_stops_the_backfill_and_is_reported_la
 #[test]
 fn doctor_proposes_a_status_with_its_time_and_approves_no_guess() {
     let postgres = Postgres::start_major(MAJOR);
-    let columns = r#"status text default 'PENDING', processed_at timestamptz, headers_json text default '{"call": 1}'"#;
-    let mut outbox = ShortPayloadOutbox::new(&postgres, columns);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "status text default 'PENDING', processed_at timestamptz");
     outbox.add("1 2");
     send_all(&outbox);
     outbox.run("setup");
     let doctor = outbox.walpost("doctor --json");
     let with_cursor = doctor.output(seconds(60));
     assert!(with_cursor.check("switch").saw.contains("cannot tell"));
-    assert!(with_cursor.check("table.headers").saw.contains("call"));
     outbox.sql.execute("update outbox_messages set status = 'X', processed_at = now()");
     assert!(verdict(&doctor).1.contains("cannot tell"));
 

@@ -75,3 +75,30 @@ fn a_doubtful_column_needs_a_setting_unless_the_mapping_is_stored() {
     running.set("COLUMNS_HEADERS", "");
     assert!(!has_session(&running));
 }
+
+#[test]
+fn a_new_outbox_asks_about_a_column_that_its_records_would_lack() {
+    let postgres = Postgres::start_major(MAJOR);
+    let headers = r#"headers_json text default '{"call": "Paid"}'"#;
+    let types = "type text default 'other', event_name text default 'Paid'";
+    for (columns, field, column, header) in
+        [(headers, "headers", "headers_json", "call"), (types, "event_type", "event_name", "eventType")]
+    {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, columns);
+        for command in ["setup", "run --setup --until-caught-up"] {
+            let refusal = outbox.refuses(command, 78);
+            assert!(refusal.contains(&format!("columns.{field}")) && refusal.contains(column), "{refusal}");
+        }
+        outbox.set(&format!("COLUMNS_{}", field.to_uppercase()), column).run("setup");
+        outbox.add("a");
+        outbox.catch_up();
+        assert_eq!(outbox.records()[0].header(header).as_deref(), Some("Paid"));
+
+        let running = ShortPayloadOutbox::new(&postgres, "");
+        running.run("setup");
+        running.sql.execute(&format!("alter table outbox_messages add {}", columns.replace(", ", ", add ")));
+        running.add("a");
+        running.run("run --setup --until-caught-up");
+        assert_eq!(running.records()[0].header(header), None);
+    }
+}

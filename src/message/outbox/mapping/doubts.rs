@@ -15,9 +15,8 @@ impl Mapping {
         let columns = &table.own.columns;
         let stored = stored_for(columns, None);
         let mut doubts = Vec::new();
-        for (field, mut candidates) in
-            [(Field::Topic, self.ignored_topic_columns(relation, table)), (Field::Headers, self.metadata_column())]
-        {
+        for field in Field::ALL {
+            let mut candidates = self.doubtful_columns(field, relation, table);
             let is_stored = stored.is_some_and(|stored| stored.fields.contains_key(field.name()));
             if candidates.is_empty() || is_stored || !field.is_detected(columns) {
                 continue;
@@ -36,6 +35,18 @@ impl Mapping {
             }
         }
         doubts
+    }
+
+    fn doubtful_columns(&self, field: Field, relation: &Relation, table: &Table) -> Vec<String> {
+        if let Some((_, names)) = self.ambiguous.iter().find(|(of, _)| *of == field) {
+            return names.clone();
+        }
+        match field {
+            Field::Topic => self.ignored_topic_columns(relation, table),
+            Field::Headers if self.found(field).is_some() => self.metadata_column(),
+            Field::Headers => ignored_header_columns(relation),
+            _ => Vec::new(),
+        }
     }
 
     /// Applications also keep private details of a request in such a column.
@@ -66,6 +77,14 @@ impl Mapping {
         }
         names
     }
+}
+
+/// Returns the columns with a name such as `headers_json`. They are not read unasked, because their values may be
+/// encoded.
+fn ignored_header_columns(relation: &Relation) -> Vec<String> {
+    let suggests_headers = |name: String| name.contains("headers") && !Field::Headers.other_names().contains(&&*name);
+    let columns = relation.columns.iter().filter(|column| suggests_headers(plain(&column.name)));
+    columns.filter(|column| !INTEGERS.contains(&column.type_oid)).map(|column| column.name.clone()).collect()
 }
 
 /// Returns the stored choice of another match of the table's pattern, which a new match follows.
