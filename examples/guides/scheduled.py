@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 from reader import Block, Reader, expect, psql, sections, wait_for
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/scheduled-events.md"
+EXAMPLES = Path(__file__).resolve().parents[1] / "scheduled/README.md"
 
 LARAVEL = r"""
 use App\PaymentDeadline;
@@ -48,13 +49,12 @@ COMMANDS = {"Laravel": ["php", "-r", LARAVEL], "Django": ["python3", "manage.py"
 
 def schedule_events(reader: Reader, framework: str) -> None:
     """Of four events, the first waits, the second is postponed, the third is cancelled, and the fourth is advanced."""
-    steps = sections(GUIDE)
     url = reader.environment["OWNER_URL"] = reader.environment["DATABASE_URL"]
     # In this zone, a time without its offset would be due at once.
     psql(url, f"ALTER DATABASE {urlsplit(url).path[1:]} SET timezone = 'Europe/Berlin'")
-    [install] = steps["Create the table"]
+    [install] = sections(GUIDE)["Create the table"]
     commands = install.text.replace("--grants relay", f"--grants {reader.name}_relay").replace("TO app", "TO CURRENT_USER")
-    reader.follow([Block("sh", commands), *steps[framework]], is_localized=True)
+    reader.follow([Block("sh", commands), *sections(EXAMPLES)[framework]], is_localized=True)
 
     answers = reader.follow([Block("sh", shlex.join(COMMANDS[framework]) + "\n")], is_localized=True)
     expect("true true false false true", answers.lower())
