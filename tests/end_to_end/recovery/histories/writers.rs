@@ -60,14 +60,16 @@ impl Run<'_> {
     fn changing_transaction(&self) -> Vec<String> {
         let of_key = |key: u32| format!("where {} like '_.{key}'", self.key_column());
         let mut statements = vec![format!("select from # {}", of_key(1))];
-        // Even an update that is rolled back erases the order within a transaction, as the manual says.
-        if self.loses_slot && matches!(self.history.order, OrderFact::CommitTimestamp) {
+        let recovers = self.loses_slot || self.history.steps.iter().any(|step| matches!(step, Step::Interrupt(..)));
+        // Even a change that is rolled back erases the order within a transaction, as the manual says.
+        let needs_unchanged_rows = recovers && matches!(self.history.order, OrderFact::CommitTimestamp);
+        if needs_unchanged_rows {
             statements.extend([1, 0].map(|key| format!("select from # {} for update", of_key(key))));
         } else {
             statements.extend([1, 0].map(|key| format!("update # set payload = payload {}", of_key(key))));
         }
         // Postgres also counts the deletions that were rolled back, and a recovery may then ask for an operator.
-        if !self.loses_slot {
+        if !self.loses_slot && !needs_unchanged_rows {
             statements.push(format!("delete from # {}", of_key(1)));
         }
         statements.push("rollback".to_owned());
