@@ -135,7 +135,10 @@ pub(super) async fn plan_scan(
 ) -> Fallible<ScanKind> {
     let scan = ScanKind::of(client, table, condition).await?;
     if scan == ScanKind::WholeTable {
-        warn(&scans::whole_table_warning(client, table, mapping, criteria).await?);
+        let selects_every_row = condition == RowCriteria::default().sql(table, mapping, Readings::Either)?;
+        if !selects_every_row {
+            warn(&scans::whole_table_warning(client, table, mapping, criteria).await?);
+        }
         // This ends the scan if the command is interrupted. Servers on some systems reject it.
         let _ = client.batch_execute("SET client_connection_check_interval = '1s'").await;
     }

@@ -149,6 +149,18 @@ fn pruning_a_key_names_the_age_that_applies() {
 }
 
 #[test]
+fn no_index_is_proposed_for_a_replay_of_every_row() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("a");
+    // This makes the table count as large.
+    outbox.sql.execute(&format!("alter database {} set seq_page_cost = 10000", outbox.name));
+    assert!(outbox.run("replay --key k --dry-run").stderr.contains("CREATE INDEX"));
+    assert!(!outbox.run("replay --all --dry-run").stderr.contains("CREATE INDEX"));
+}
+
+#[test]
 fn pruning_deletes_nothing_that_a_later_replay_would_not_know_about() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
