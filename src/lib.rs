@@ -27,6 +27,7 @@ macro_rules! injected_bug {
 
 #[cfg(feature = "simulation")]
 pub mod injected_bug;
+mod test_channel;
 pub mod diagnosis;
 pub mod units;
 mod printable;

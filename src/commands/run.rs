@@ -18,6 +18,7 @@ use crate::relay::{Relay, RunOptions};
 use crate::shutdown::Shutdown;
 use crate::status::server::{self, Server};
 use crate::status::{Events, ProcessStatus, Target, Telemetry, TraceExporter};
+use crate::test_channel;
 
 mod fleet;
 mod preparation;
@@ -96,6 +97,7 @@ async fn run(mut settings: Settings, args: &RunArgs, events: Events) -> Fallible
     let status = ProcessStatus::with_events(telemetry.clone(), &outbox.name, connector.place(), events);
     let credentials = Credentials::of(&outbox).map_err(InvalidKafkaSettings::from)?;
     status.certificates.watch(certificates::in_use(&outbox, &connector, &credentials));
+    test_channel::listen();
     let admin = start_admin_server(outbox.http.clone(), status.clone()).await?;
     // A column of the table takes precedence over the default template.
     let template = Some(&*outbox.main.topic).filter(|topic| *topic != Settings::default().main.topic);

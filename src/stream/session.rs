@@ -34,6 +34,7 @@ use crate::stream::session::protocol::PgoutputMode;
 use crate::stream::session::read_coalescer::ReadCoalescer;
 use crate::stream::session::read_state::ReadState;
 use crate::stream::session::server_watch::ServerWatch;
+use crate::test_channel::{self, TimedJob, Work};
 use crate::units::Lsn;
 
 mod events;
@@ -86,6 +87,7 @@ pub struct Session<'a, S = Socket> {
     mapper: RowMapper,
     publisher: StreamPublisher<'a>,
     checkpoint_tracker: CheckpointTracker,
+    checkpoints: TimedJob,
     server: ServerWatch,
     reporter: StateReporter,
     /// See [`SessionCarryover::fallback_until`].
@@ -126,6 +128,7 @@ impl<'a, S: Transport> Session<'a, S> {
             mapper: RowMapper::new(start.tables, mode.source()),
             publisher,
             checkpoint_tracker: CheckpointTracker::new(confirmed, Instant::now()),
+            checkpoints: TimedJob::new(Work::Checkpoint),
             server: ServerWatch::default(),
             reporter,
             fallback_until: None,
@@ -239,6 +242,7 @@ impl<'a, S: Transport> Session<'a, S> {
                     self.coalescer.on_read(read?);
                     self.server.on_read();
                 }
+                () = test_channel::nudged() => {}
             }
             self.telemetry.metrics.spent(activity, waits_from.elapsed());
         }
@@ -309,7 +313,7 @@ impl<'a, S: Transport> Session<'a, S> {
             || self.read_state.goal.awaits_checkpoint(self.checkpoint_tracker.confirmed, confirmable);
         let is_last = ending && self.publisher.tracker().is_idle();
         // After a stop, this may be the last checkpoint before the process is replaced.
-        let urgent = is_last || self.publisher.stopped().is_some();
+        let urgent = is_last || self.publisher.stopped().is_some() || test_channel::is_settling(Work::Checkpoint);
         if self.checkpoint_tracker.begin_if_due(confirmable, urgent, now) {
             self.control.request(ControlConnectionRequest::Checkpoint(confirmable));
         }
@@ -323,6 +327,9 @@ impl<'a, S: Transport> Session<'a, S> {
                 self.checkpoint_tracker.on_recorded(lsn);
                 self.telemetry.confirmed_at(now);
                 self.send_status(false).await?;
+                if lsn >= self.read_state.checked_to {
+                    self.checkpoints.finish();
+                }
             }
             Event::Parking(answer) => self.on_parking(answer, now),
             Event::Transactions(answer) => self.on_transactions(answer, now),

@@ -6,3 +6,4 @@ mod operation;
 mod sigterm;
 mod standby;
 mod systemd;
+mod test_channel;

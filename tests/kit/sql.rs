@@ -8,6 +8,7 @@ use tokio::runtime::Runtime;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, NoTls, SimpleQueryMessage, Statement};
 
+use super::channel::settle_horizons;
 use super::wait::{seconds, wait_for};
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
@@ -26,8 +27,17 @@ pub struct Sql {
 }
 
 impl Sql {
-    /// Writes 32 KiB of WAL. An idle relay advances its slot and its horizon only after a minute or a megabyte of WAL,
-    /// so a test that waits for either must call this in every poll.
+    /// Makes the running relays advance their slots and horizons, which an idle relay does only after a minute or a
+    /// megabyte of WAL. A test that waits for either calls this in every poll, because any open transaction holds back
+    /// the horizon. If a relay does not answer on its test channel, this function writes WAL for it.
+    #[track_caller]
+    pub fn advance_horizon(&self) {
+        if !settle_horizons() {
+            self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+        }
+    }
+
+    /// Writes 32 KiB of WAL.
     #[track_caller]
     pub fn grow_wal(&self) {
         self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 32768))");
@@ -89,7 +99,7 @@ impl Sql {
     pub fn wait_horizon(&self) {
         let next = self.value("select pg_snapshot_xmax(pg_current_snapshot())");
         wait_for(seconds(60), "the horizon", || {
-            self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+            self.advance_horizon();
             self.is_true(&format!("select bool_and(horizon >= '{next}') from walpost.checkpoint"))
         });
     }
@@ -100,7 +110,7 @@ impl Sql {
         let next = self.value("select pg_current_xact_id()");
         let is_shown = format!("pg_visible_in_snapshot('{next}', (notes #>> '{{snapshots,settled}}')::pg_snapshot)");
         wait_for(seconds(60), "the snapshot of the horizon", || {
-            self.execute("select pg_logical_emit_message(true, 'tests', repeat('x', 262144))");
+            self.advance_horizon();
             self.is_true(&format!("select bool_and({is_shown} is true) from walpost.checkpoint"))
         });
     }

@@ -126,7 +126,7 @@ impl ShortPayloadOutbox {
     #[track_caller]
     pub fn wait_in_table(&self, condition: &str, expected: &str) {
         wait_for(seconds(60), &format!("the rows {expected:?} to be those with {condition}"), || {
-            self.sql.grow_wal();
+            self.sql.advance_horizon();
             self.in_table(condition) == expected
         });
     }

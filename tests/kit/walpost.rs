@@ -14,6 +14,7 @@ use serde_json::Value;
 
 use super::audit;
 use super::certs::CertificateAuthority;
+use super::channel::{Channel, HeldPoint};
 use super::clock::idle_time;
 use super::http;
 use super::kafka::Kafka;
@@ -221,8 +222,10 @@ impl WalpostCommand {
         let dir = new_dir("walpost");
         let file = |name| fs::File::create(dir.join(name)).expect("a file for walpost's output");
         let mut command = self.command();
+        let mut channel = None;
         if self.arguments.first().is_some_and(|first| first == "run") {
             command.env("WALPOST_HTTP", format!("127.0.0.1:{port}"));
+            channel = Some(Channel::of(&mut command, &dir));
         }
         let stderr = match &self.stderr {
             Some(path) => fs::OpenOptions::new().create(true).append(true).open(path).expect("a file for its errors"),
@@ -231,7 +234,7 @@ impl WalpostCommand {
         command.stdin(stdin).stdout(file("stdout")).stderr(stderr);
         let name = format!("walpost {}", self.arguments.join(" "));
         let process = Process::spawn(&name, &mut command);
-        Walpost { port, dir, name, process, has_listened: AtomicBool::new(false) }
+        Walpost { port, dir, name, process, channel, has_listened: AtomicBool::new(false) }
     }
 }
 
@@ -242,6 +245,7 @@ pub struct Walpost {
     dir: PathBuf,
     name: String,
     process: Process,
+    channel: Option<Channel>,
     has_listened: AtomicBool,
 }
 
@@ -421,6 +425,26 @@ impl Walpost {
 
     pub fn published(&self) -> u64 {
         self.try_status().and_then(|status| status.get("published")?.as_u64()).unwrap_or(0)
+    }
+
+    /// Makes the relay do all work that waits for a timer, and returns when it has. A binary without the test channel
+    /// keeps its timers.
+    #[track_caller]
+    pub fn settle(&self) {
+        self.channel().settle();
+    }
+
+    /// Keeps the relay from passing a point, such as `checkpoint`, until the result is dropped.
+    #[track_caller]
+    pub fn hold_at(&self, point: &str) -> HeldPoint {
+        self.channel().hold_at(point)
+    }
+
+    #[track_caller]
+    fn channel(&self) -> &Channel {
+        // The channel is opened before the admin server.
+        self.response("/livez");
+        self.channel.as_ref().expect("only `run` has a test channel")
     }
 
     /// Returns the current and the peak resident memory in bytes.

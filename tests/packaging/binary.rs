@@ -29,6 +29,14 @@ fn the_binary_needs_only_the_documented_libraries() {
     assert!(others.is_empty(), "the binary needs libraries that a machine may lack: {others:?}");
 }
 
+/// `make packaging` runs this test without the feature.
+#[test]
+fn only_a_build_for_the_tests_contains_the_test_channel() {
+    let search = Command::new("grep").args(["-q", "RELAY_TEST_SOCKET", env!("CARGO_BIN_EXE_walpost")]).status();
+    let expected = if cfg!(feature = "simulation") { 0 } else { 1 };
+    assert_eq!(search.expect("grep").code(), Some(expected));
+}
+
 #[test]
 fn the_binary_needs_no_newer_glibc_than_documented() {
     let versions = said(Command::new("readelf").args(["--wide", "--version-info", env!("CARGO_BIN_EXE_walpost")]));

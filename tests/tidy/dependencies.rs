@@ -54,6 +54,17 @@ fn every_direct_dependency_is_documented() {
 }
 
 /// Later series refuse a broker whose certificate names its host only as the common name, as `keytool` writes it.
+/// That feature lets another process stop the relay, so no build may get it without asking for it.
+#[test]
+fn the_test_channel_is_compiled_only_with_the_feature_simulation() {
+    let manifest = toml("Cargo.toml");
+    for (name, enabled) in manifest["features"].as_table().expect("the features") {
+        assert!(!enabled.as_array().expect("a list").contains(&"simulation".into()), "{name} enables it");
+    }
+    let module = RepositoryFile::read("src/test_channel.rs").text;
+    assert!(module.contains("#[cfg(feature = \"simulation\")]\nmod socket;"), "{module}");
+}
+
 #[test]
 fn the_packages_contain_openssl_4_0() {
     let lock = toml("Cargo.lock");

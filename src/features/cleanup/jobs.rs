@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::schedule::{ParkedAtStart, SWEEP_PAUSE, SweepTracker, pause_after_receipts, pause_after_sweep};
+use super::schedule::{
+    ParkedAtStart, SWEEP_PAUSE, SweepTracker, is_pause_over, pause_after_receipts, pause_after_sweep,
+};
 use super::turns::Turn;
 use crate::config::Table;
 use crate::database::catalog::ColumnFacts;
@@ -127,7 +129,7 @@ pub(super) struct AfterPublishJob {
 
 impl AfterPublishJob {
     pub(super) async fn run(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner, is_last: bool) -> Fallible {
-        if !is_last && self.next_at.is_some_and(|at| at > Instant::now()) {
+        if !is_last && !is_pause_over(self.next_at, Instant::now()) {
             return Ok(());
         }
         let JobContext { session, outbox, .. } = *context;
@@ -241,7 +243,7 @@ pub(super) struct PruneJob {
 impl PruneJob {
     /// Runs one pass if it is due. Without a `cleaner`, it only removes receipts.
     pub(super) async fn run(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> Fallible {
-        if self.next_at.is_some_and(|at| at > Instant::now()) {
+        if !is_pause_over(self.next_at, Instant::now()) {
             return Ok(());
         }
         let mut next_at = Instant::now();

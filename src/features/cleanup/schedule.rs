@@ -10,12 +10,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::features::cleanup::by_horizon::CleanupScan;
+use crate::test_channel::{self, Work};
 
 /// A sweep from the start of the table is followed by a pause of twenty times its duration, within these bounds.
 pub(super) const SWEEP_PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 /// The pause between two passes, if each lookup reads all of a large table.
 const UNINDEXED_PASS_EVERY: Duration = Duration::from_secs(60);
 const ADVANCE_ID_EVERY: Duration = Duration::from_secs(60);
+
+/// Returns whether a pause that ends at `end` is over, or there is none.
+pub(super) fn is_pause_over(end: Option<Instant>, now: Instant) -> bool {
+    end.is_none_or(|end| end <= now) || test_channel::is_settling(Work::Cleanup)
+}
 
 pub(super) fn pause_after_sweep(duration: Duration) -> Duration {
     (duration * 20).clamp(SWEEP_PAUSE.0, SWEEP_PAUSE.1)
@@ -90,7 +96,7 @@ impl SweepTracker {
 
     pub(crate) fn is_due(&self, horizon: u64, now: Instant) -> bool {
         let is_owed = self.sweeps_until.is_some_and(|until| self.swept_to < until) && horizon > self.swept_to;
-        is_owed && self.sweep_at.is_none_or(|at| at <= now)
+        is_owed && is_pause_over(self.sweep_at, now)
     }
 
     /// Returns whether the next process would have to repeat these sweeps.

@@ -19,6 +19,7 @@ use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::SqlSession;
 use crate::shutdown::Shutdown;
 use crate::status::ProcessStatus;
+use crate::test_channel::{self, Work};
 
 /// The intervals at which a list of tables is read, with and without settings for cleanup.
 const SURVEY_EVERY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
@@ -100,7 +101,8 @@ impl ScheduledTables {
     }
 
     pub(super) fn are_due(&self) -> bool {
-        self.survey_at.is_some_and(|at| at <= Instant::now()) || self.workers().any(|worker| worker.is_due())
+        let is_survey_due = self.survey_at.is_some_and(|at| at <= Instant::now());
+        is_survey_due || self.workers().any(|worker| worker.is_due()) || test_channel::is_settling(Work::Cleanup)
     }
 
     pub(super) fn need_connection(&self) -> bool {

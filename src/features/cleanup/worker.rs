@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::PASS_EVERY;
 use super::jobs::{AfterPublishJob, JobContext, PruneJob};
@@ -24,6 +24,7 @@ use crate::features::evidence::{HorizonUnavailable, InspectedOutbox, outbox};
 use crate::postgres::{QueryError, SqlSession, grants_command};
 use crate::shutdown::Shutdown;
 use crate::status::ProcessStatus;
+use crate::test_channel::{TimedJob, Work};
 
 /// The table, its partitions and the role's privileges are inspected again at this interval.
 const INSPECT_EVERY: Duration = Duration::from_secs(60);
@@ -53,6 +54,7 @@ pub(super) struct TableWorker {
     /// This is `None` once the worker has ended. The inner value keeps `run --until-caught-up` waiting.
     running: Option<Option<mpsc::Sender<()>>>,
     has_named_index: bool,
+    passes: TimedJob,
 }
 
 /// The table as it was last inspected, with the cleaners for it.
@@ -96,6 +98,7 @@ impl TableWorker {
             resume_at: Instant::now(),
             running: Some(running),
             has_named_index: false,
+            passes: TimedJob::new(Work::Cleanup),
         }
     }
 
@@ -112,7 +115,11 @@ impl TableWorker {
         call.is_working.set(false);
         while !self.is_done() {
             if !self.is_due() {
-                let _ = timeout_at(self.resume_at, self.last_pass.asked()).await;
+                tokio::select! {
+                    () = sleep_until(self.resume_at) => {}
+                    () = self.last_pass.asked() => {}
+                    () = self.passes.requested() => {}
+                }
             }
             call.is_working.set(true);
             let turn = shared.turn().await;
@@ -124,6 +131,7 @@ impl TableWorker {
                     self.status.report_partitions(&self.table.own.name, None);
                     self.status.report_ring(&self.table.own.name, None);
                     self.running = None;
+                    self.passes.end();
                 }
                 Err(error) => self.on_failure(&error, is_last_pass),
             }
@@ -219,6 +227,7 @@ impl TableWorker {
                 tokio::select! {
                     () = call.bell.notified() => {}
                     () = self.last_pass.asked() => {}
+                    () = self.passes.requested() => {}
                 }
             });
             turn.pause(async {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::waiting::served_tables;
 use super::{APPLICATION_NAME, BATCH_PAUSE, DueEvents, cannot_release, late_row};
@@ -20,6 +20,7 @@ use crate::parking::waiting_rows;
 use crate::postgres::query::within;
 use crate::postgres::{Client, Connector, QueryError, SqlSession};
 use crate::status::{State, Telemetry, WarningKind};
+use crate::test_channel::{TimedJob, Work};
 
 const RELEASE_EVERY: Duration = Duration::from_secs(1);
 /// The interval at which the waiting rows are counted for the status.
@@ -96,6 +97,7 @@ impl Scheduler {
             telemetry: self.telemetry.clone(),
             settings: outbox.settings(),
             events,
+            rounds: TimedJob::new(Work::Scheduler),
         };
         self.running = Some(RunningTask { inputs, scheduled_name, handle: tokio::spawn(task.run()) });
         Ok(())
@@ -134,6 +136,7 @@ struct ReleaseTask {
     telemetry: Arc<Telemetry>,
     settings: Arc<Settings>,
     events: DueEvents,
+    rounds: TimedJob,
 }
 
 impl ReleaseTask {
@@ -148,12 +151,12 @@ impl ReleaseTask {
                             self.telemetry.scheduled(within(self.events.count(&session)).await.ok());
                             count_at = Instant::now() + COUNT_EVERY;
                         }
-                        sleep(pause).await;
+                        let _ = timeout(pause, self.rounds.requested()).await;
                     }
                 }
                 Err(problem) => self.warn(&problem),
             }
-            sleep(RELEASE_EVERY).await;
+            let _ = timeout(RELEASE_EVERY, self.rounds.requested()).await;
         }
     }
 

@@ -19,6 +19,7 @@ use crate::parking::messages::RetryBatchResults;
 use crate::parking::queues::ParkedMessage;
 use crate::parking::requests::{ParkingAnswer, ParkingRequest};
 use crate::postgres::ErrorKind;
+use crate::test_channel::{self, TimedJob, Work};
 use crate::units::Lsn;
 
 const WATCH_EVERY: Duration = Duration::from_secs(2);
@@ -45,6 +46,7 @@ pub struct ControlWorker<D> {
     todo: VecDeque<Request>,
     /// Whether the session's count of the parked messages may be wrong, for example because a response was lost.
     needs_recount: bool,
+    watches: TimedJob,
 }
 
 /// The reason why the worker has stopped using a connection.
@@ -84,6 +86,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
             wanted: None,
             todo: VecDeque::new(),
             needs_recount: false,
+            watches: TimedJob::new(Work::Watches),
         }
     }
 
@@ -169,6 +172,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
                     self.run_pending(&connection).await
                 }
                 _ = watch.tick() => self.poll(&connection).await,
+                () = self.watches.requested() => self.poll(&connection).await,
                 () = self.database.receipts_filled() => self.database.write_settled(&connection).await.map_err(Into::into),
             };
             // A statement may fail because the connection did; then the connection's error says why.
@@ -250,6 +254,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
         if !injected_bug!(CheckpointsWithoutReceipts) {
             self.database.write_settled(connection).await?;
         }
+        test_channel::hold_point("checkpoint").await;
         let outcome = self.database.write_checkpoint(connection, lsn).await?;
         self.wanted = None;
         if let Some(objection) = self.objection(connection, outcome, lsn).await {

@@ -23,6 +23,7 @@ use crate::parking::queues::{OrderingScope, ParkedLimits, ParkedQueues};
 use crate::parking::requests::ParkingRequest;
 use crate::stream::publisher::TOPIC_PATIENCE;
 use crate::stream::window::Window;
+use crate::test_channel::{TimedJob, Work};
 use crate::units::Lsn;
 
 mod awaited;
@@ -69,6 +70,7 @@ pub(super) struct ParkedRetries {
     phase: RetryPhase,
     batch: RetryBatch,
     poll_at: Option<Instant>,
+    polls: TimedJob,
     count_at: Option<Instant>,
     precedence: Precedence,
     awaited: AwaitedTopics,
@@ -107,6 +109,7 @@ impl ParkedRetries {
             phase: RetryPhase::Idle,
             batch: RetryBatch::default(),
             poll_at: None,
+            polls: TimedJob::new(Work::Retries),
             count_at: None,
             precedence: Precedence::default(),
             awaited: AwaitedTopics::default(),
@@ -185,6 +188,9 @@ impl ParkedRetries {
         if parking.full && self.count_at.is_none_or(|at| now >= at) {
             self.count_at = Some(now + COUNT_EVERY);
             return Some(ParkingRequest::Count);
+        }
+        if self.phase == RetryPhase::Idle && self.polls.take_request() {
+            self.poll_at = None;
         }
         if self.is_poll_due(stream, is_stopped, &parking.queues, now) {
             return Some(self.begin_poll(window.sink, parking, now));

@@ -106,6 +106,7 @@ fn only_rows_that_are_in_kafka_and_old_are_deleted() {
         serde_json::from_str::<serde_json::Value>(&report.stdout).expect("JSON")["would_delete"].as_u64()
     };
     wait_for(seconds(40), "the checkpoint to cover the published rows", || would("") == Some(published + 1));
+    // The relay is not asked to settle, so that its own timer moves the horizon.
     wait_for(seconds(40), "the horizon", || {
         sql.grow_wal();
         would("--include-earlier") == Some(published + 2)

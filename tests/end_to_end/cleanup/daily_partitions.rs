@@ -68,8 +68,7 @@ fn the_relay_creates_days_and_drops_only_published_ones_slow() {
     let day = drop_coming_day(&as_owner);
     let relay = log_in(&mut outbox, &postgres, "relay").walpost("run").spawn();
     outbox.wait_horizon();
-    relay.stop();
-    let _relay = outbox.walpost("run").spawn();
+    relay.settle();
     let exists = |table: &str| outbox.sql.is_true(&format!("select to_regclass('{table}') is not null"));
     wait_for(seconds(90), "the published day to be dropped", || !exists("day2"));
     assert!(exists("day1"));
@@ -118,7 +117,7 @@ fn a_drop_is_not_repeated_while_the_same_dump_runs_slow() {
     dump.execute("begin; select from outbox_messages");
     let relay = outbox.walpost("run").spawn();
     relay.wait_log("due is kept", seconds(60));
-    // The metric has the time of the last pass.
+    // The metric has the time of the last pass. The relay is not asked to settle, so that its own timer starts the next.
     let first_pass = outbox.sql.number("select extract(epoch from now())::int8") as f64;
     wait_for(seconds(120), "another pass", || {
         relay.metric("walpost_last_prune_timestamp_seconds", "") > Some(first_pass + 30.0)

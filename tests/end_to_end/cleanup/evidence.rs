@@ -85,8 +85,11 @@ fn a_receipt_does_not_match_another_row_with_the_same_id() {
     outbox.catch_up();
     assert_eq!(receipts(&outbox), 1);
     outbox.sql.execute("delete from outbox_messages where payload = 'c'");
-    let _relay = outbox.walpost("run").spawn();
-    wait_for(seconds(90), "the receipt to be removed", || receipts(&outbox) == 0);
+    let relay = outbox.walpost("run").spawn();
+    wait_for(seconds(90), "the receipt to be removed", || {
+        relay.settle();
+        receipts(&outbox) == 0
+    });
 }
 
 #[test]

@@ -19,7 +19,8 @@ fn a_running_relay_keeps_the_rows_of_a_gap_that_is_accepted_beside_it() {
     outbox.add("after");
     outbox.wait_horizon();
     outbox.wait_in_table("payload <> 'before'", "gap");
-    hold(seconds(4), "the row of the gap to stay", || outbox.in_table("payload = 'gap'") == "gap");
+    relay.settle();
+    assert_eq!(outbox.in_table("payload = 'gap'"), "gap");
 }
 
 #[test]
@@ -73,7 +74,7 @@ fn rows_without_receipts_are_swept_once_for_each_setting() {
     let swept_to = |outbox: &ShortPayloadOutbox, id: i64| {
         let stored = format!("select (definition -> 'sweep' ->> 'last_id' = '{id}') is true from walpost.definitions");
         wait_for(seconds(60), "the sweep's position", || {
-            outbox.sql.grow_wal();
+            outbox.sql.advance_horizon();
             outbox.sql.is_true(&stored)
         });
     };

@@ -89,12 +89,12 @@ fn the_relay_takes_the_ring_around_and_reports_when_it_may_not_slow() {
     for number in 1..=9 {
         add(&outbox, number, "121 s");
         wait_for(seconds(60), "the ring to turn", || {
-            outbox.sql.grow_wal();
+            outbox.sql.advance_horizon();
             outbox.sql.number(POSITION) == i64::from(number % 8)
         });
     }
     wait_for(seconds(60), "all partitions to be emptied", || {
-        outbox.sql.grow_wal();
+        outbox.sql.advance_horizon();
         rows(&outbox).is_empty()
     });
     assert_eq!(relay.metric("walpost_rows_deleted_total", ""), Some(0.0));
@@ -116,7 +116,7 @@ fn the_relay_takes_the_ring_around_and_reports_when_it_may_not_slow() {
     let owner = postgres.url_as("owner", &outbox.name);
     outbox.walpost("setup --grants relay").env("WALPOST_DATABASE_URL", owner).succeeds(seconds(60));
     wait_for(seconds(60), "the ring to be emptied again", || {
-        outbox.sql.grow_wal();
+        outbox.sql.advance_horizon();
         rows(&outbox).is_empty() && relay.metric("walpost_warning", "ring_stalled") == Some(0.0)
     });
 }

@@ -45,7 +45,7 @@ impl OutboxWithOldRows {
     #[track_caller]
     fn wait_deleted(&self, prefix: &str) {
         wait_for(seconds(60), "the published rows to be deleted", || {
-            self.sql.grow_wal();
+            self.sql.advance_horizon();
             self.in_table(prefix) == 0
         });
     }

@@ -2,18 +2,7 @@
 
 use kit::*;
 
-/// Ends the transaction that has locked the checkpoint. The sessions of the killed relay are ended first, because its
-/// waiting statement would otherwise still record the rows.
-fn release_checkpoint(holder: &Sql) {
-    holder.execute(
-        "select pg_terminate_backend(pid, 60000) from pg_stat_activity
-         where datname = current_database() and application_name ~ '^walpost($| )'",
-    );
-    holder.execute("rollback");
-}
-
-/// Kills a relay after Kafka has acknowledged rows and before they are confirmed to Postgres. A lock on the checkpoint
-/// prevents the confirmation.
+/// Kills a relay after Kafka has acknowledged rows and before they are confirmed to Postgres.
 fn killed_before_it_could_confirm(
     fixture: &OutboxFixture,
     workload: &WorkloadSettings,
@@ -24,14 +13,11 @@ fn killed_before_it_could_confirm(
     let mut expected = workload.run();
     relay.wait_published(expected.len() as u64, seconds(40));
     fixture.wait_slot_follows(seconds(20));
-    let holder = fixture.sql();
-    holder.execute("begin");
-    holder.execute("select from walpost.checkpoint for update");
+    let _held = relay.hold_at("checkpoint");
     let before = relay.published();
     let more = workload.run();
     relay.wait_published(before + more.len() as u64, seconds(40));
     relay.kill9();
-    release_checkpoint(&holder);
     expected.extend(more);
     let relay = run().spawn();
     expected.extend(workload.run());
@@ -105,14 +91,11 @@ fn partitions_added_after_a_kill_lose_no_row() {
     let relay = fixture.walpost("run").spawn();
     let mut expected = workload.run();
     relay.wait_published(expected.len() as u64, seconds(40));
-    let holder = fixture.sql();
-    holder.execute("begin");
-    holder.execute("select from walpost.checkpoint for update");
+    let _held = relay.hold_at("checkpoint");
     let before = relay.published();
     expected.extend(workload.run());
     relay.wait_published(before + 1_000, seconds(40));
     relay.kill9();
-    release_checkpoint(&holder);
     for topic in workload.topics() {
         kafka.add_partitions(&topic, 7);
     }
@@ -150,13 +133,10 @@ fn a_route_changed_after_a_kill_loses_no_row() {
     insert(1);
     relay.wait_published(50, seconds(40));
     fixture.wait_slot_follows(seconds(20));
-    let holder = fixture.sql();
-    holder.execute("begin");
-    holder.execute("select from walpost.checkpoint for update");
+    let _held = relay.hold_at("checkpoint");
     insert(51);
     relay.wait_published(100, seconds(40));
     relay.kill9();
-    release_checkpoint(&holder);
     insert(101);
     let relay = run(&after);
     wait_for(seconds(40), "the last row under its new name", || numbers(&after).last() == Some(&150));

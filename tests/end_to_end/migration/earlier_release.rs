@@ -106,7 +106,7 @@ fn take_over(previous: &Path, has_current_format: bool) {
         Kafka::shared().alter_topic(&outbox.name, &[]);
         wait_for(seconds(60), "the retry to be marked", || {
             outbox.run("parked retry --all");
-            outbox.sql.grow_wal();
+            outbox.sql.advance_horizon();
             outbox.in_table(UNMARKED) == "earlier"
         });
         outbox.wait_horizon();

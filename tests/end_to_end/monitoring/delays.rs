@@ -86,7 +86,10 @@ fn a_relay_that_becomes_a_standby_forgets_the_failure_of_its_cleanup_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "");
     let early = outbox.set("PRUNE_OLDER_THAN", "7d").walpost("run").spawn();
-    wait_for(seconds(90), "cleanup to miss the table", || early.metric(FAILING, "") == Some(1.0));
+    wait_for(seconds(90), "cleanup to miss the table", || {
+        early.settle();
+        early.metric(FAILING, "") == Some(1.0)
+    });
     early.pause();
     // The paused relay must not keep a lock.
     outbox.sql.execute("select pg_terminate_backend(pid, 5000) from pg_stat_activity where datname = current_database() and pid <> pg_backend_pid()");

@@ -83,8 +83,7 @@ fn one_event_without_a_topic_does_not_hold_the_slot_of_a_quiet_outbox_slow() {
             "select bool_and(confirmed_flush_lsn >= '{end}') from pg_replication_slots where database = current_database()"
         );
         wait_for(seconds(30), "every slot to pass the event", || {
-            // A shard without rows confirms its position only after a minute or a megabyte of WAL.
-            outbox.sql.grow_wal();
+            outbox.sql.advance_horizon();
             outbox.sql.is_true(&has_passed)
         });
         assert_eq!(outbox.sql.number(PARKED), 1);

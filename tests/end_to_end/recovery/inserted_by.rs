@@ -138,7 +138,7 @@ fn a_shortcut_leaves_neither_a_row_of_a_savepoint_nor_a_rewritten_row_behind_slo
     let horizon = other.value("select pg_current_xact_id()");
     outbox.sql.execute("savepoint s; insert into outbox_messages (payload) values (2); commit");
     wait_for(seconds(60), "the horizon", || {
-        outbox.sql.grow_wal();
+        outbox.sql.advance_horizon();
         outbox.sql.is_true(&format!("select horizon = '{horizon}' from walpost.checkpoint"))
     });
     relay.stop();

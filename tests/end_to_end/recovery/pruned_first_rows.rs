@@ -13,7 +13,10 @@ fn pruning(postgres: &Postgres, tables: &str) -> ShortPayloadOutbox {
 /// Lets the relay prune the table's only row, and then loses the slot.
 fn lose_slot_after_pruning(outbox: &ShortPayloadOutbox, relay: &Walpost, table: &str) {
     let is_pruned = format!("select pg_stat_get_tuples_deleted('{table}'::regclass) = 1");
-    wait_for(seconds(90), "the pruning of the row", || outbox.sql.is_true(&is_pruned));
+    wait_for(seconds(90), "the pruning of the row", || {
+        relay.settle();
+        outbox.sql.is_true(&is_pruned)
+    });
     relay.stop();
     outbox.lose_slots();
 }

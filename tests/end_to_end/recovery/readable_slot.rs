@@ -47,16 +47,13 @@ fn a_recovery_skips_the_events_of_the_slot_that_were_published_after_the_checkpo
     outbox.set("MESSAGES_PREFIX", "outbox").run("setup --install emit");
     let relay = outbox.walpost("run").spawn();
     relay.wait_streaming();
-    let blocker = postgres.sql(&outbox.name);
-    blocker.execute("begin; select 1 from walpost.checkpoint for update");
+    let _held = relay.hold_at("checkpoint");
     emit(&outbox, "1");
     outbox.wait_first_arrivals("1");
     relay.kill9();
-    outbox.sql.execute(
-        "select pg_terminate_backend(pid, 60000) from pg_stat_activity \
-         where backend_type = 'walsender' or pg_blocking_pids(pid) <> '{}'",
-    );
-    blocker.execute("rollback");
+    outbox
+        .sql
+        .execute("select pg_terminate_backend(pid, 60000) from pg_stat_activity where backend_type = 'walsender'");
     outbox.alter_publications("set (publish = 'insert')");
     emit(&outbox, "2");
     outbox.run("recover --yes");

@@ -113,7 +113,7 @@ fn a_repeated_row_is_followed_by_the_later_rows_of_its_key() {
         outbox.add("1");
         slow.execute("insert into outbox_messages (aggregate_id, payload) values ('k', '2'), ('other', 'x'); commit");
         wait_for(seconds(60), "the horizon", || {
-            outbox.sql.grow_wal();
+            outbox.sql.advance_horizon();
             outbox.sql.is_true(&format!("select horizon = '{horizon}' from walpost.checkpoint"))
         });
         relay.stop();

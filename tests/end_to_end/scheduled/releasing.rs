@@ -12,7 +12,8 @@ fn a_running_relay_follows_the_table_and_publishes_nothing_early_slow() {
     outbox.sql.execute(&format!("alter database {} set default_transaction_isolation = serializable", outbox.name));
     let relay = outbox.walpost("run --setup").producer(Producer::Librdkafka).spawn();
     relay.wait_streaming();
-    hold(seconds(1), "no additional connection", || schedulers(&outbox) == 0);
+    relay.settle();
+    assert_eq!(schedulers(&outbox), 0, "no additional connection");
     outbox.run("setup --install scheduled");
     schedule(&outbox, "1 day", "never advanced");
     outbox.add("ordinary");

@@ -238,7 +238,7 @@ fn the_rows_of_shards_and_of_joining_and_blocked_tables_wait_too_slow() {
     let _relay = outbox.walpost("run").spawn();
     outbox.wait_published("with-joined with-blocked");
     wait_for(seconds(60), "the cleanup of the ordinary rows", || {
-        outbox.sql.grow_wal();
+        outbox.sql.advance_horizon();
         outbox.sql.value("select string_agg(payload, ' ' order by id) from outbox_2") == "joined blocked"
     });
     let is_in_an_hour = "select count(*) from walpost.waiting_rows where due_at - now() between '50 min' and '1 hour'";

@@ -101,7 +101,7 @@ fn mark_and_delete(postgres: &Postgres, key: &str, rest: &str, payload: &str) {
 
     let relay = table.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
     wait_for(seconds(90), &format!("the marks: {key}"), || {
-        table.sql.grow_wal();
+        table.sql.advance_horizon();
         table.keys("status <> 'SENT'") == "early parked"
     });
     assert_eq!(table.records().len(), 6001);

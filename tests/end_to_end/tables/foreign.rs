@@ -205,7 +205,7 @@ fn skipped_rows_are_published_in_order_once_the_settings_name_their_table_slow()
         outbox.sql.execute(&insert("billing", "last"));
         outbox.wait_first_arrivals("1 2 before after late last");
         wait_for(seconds(60), "the rows to be deleted", || {
-            outbox.sql.grow_wal();
+            outbox.sql.advance_horizon();
             outbox.sql.number("select count(*) from billing") == 0
         });
     }

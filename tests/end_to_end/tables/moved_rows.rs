@@ -55,7 +55,7 @@ fn a_row_that_its_mark_moves_to_another_partition_is_published_once_slow() {
     fixture.walpost("setup").succeeds(seconds(30));
     insert(&fixture, 4..=4);
     wait_for(seconds(60), "the marks", || {
-        sql.grow_wal();
+        sql.advance_horizon();
         sql.number("select count(*) from outbox_done") == 4
     });
     insert(&fixture, 5..=5);

@@ -43,7 +43,7 @@ fn a_row_from_before_xid_wraparound_counts_as_old() {
         }
         let relay = fixture.walpost("run").spawn();
         wait_for(seconds(60), "the checkpoint to cover all rows", || {
-            sql.grow_wal();
+            sql.advance_horizon();
             sql.is_true(
                 "select horizon::text::int8 > (select max(xmin::text::int8) from outbox_messages) from walpost.checkpoint",
             )

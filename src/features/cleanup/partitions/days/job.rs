@@ -11,6 +11,7 @@ use crate::database::catalog::setup_plan::day_routines::DayFunction;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::Fallible;
 use crate::features::cleanup::partitions::days::{self, PartitionAccess, PartitionSupply, Supplier};
+use crate::features::cleanup::schedule::is_pause_over;
 use crate::features::evidence::outbox;
 use crate::postgres::SqlSession;
 use crate::status::{PartitionReport, ProcessStatus};
@@ -29,7 +30,7 @@ pub(crate) struct PartitionJob {
 impl PartitionJob {
     /// Runs one pass if it is due.
     pub(crate) async fn run(&mut self, session: &SqlSession, table: &Table, status: &ProcessStatus) -> Fallible {
-        if self.next_at.is_some_and(|at| at > Instant::now()) {
+        if !is_pause_over(self.next_at, Instant::now()) {
             return Ok(());
         }
         let facts = outbox::find_table(session, table).await?;

@@ -10,6 +10,7 @@ use crate::features::cleanup::cleaner::Cleaner;
 use crate::features::cleanup::jobs::{JobContext, PRUNE_EVERY, after_sweep};
 use crate::features::cleanup::partitions::ring::{self, Ring};
 use crate::features::cleanup::partitions::{KeptPartition, Obstacle, PrunedPartitions};
+use crate::features::cleanup::schedule::is_pause_over;
 use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::grants_command;
 use crate::status::{RingReport, RingStatus};
@@ -36,7 +37,7 @@ impl RingJob {
     ) -> Fallible {
         let started = Instant::now();
         let CleanupMode::Delete { older_than: age } = cleaner.mode else { return Ok(()) };
-        if self.next_at.is_some_and(|at| at > started) {
+        if !is_pause_over(self.next_at, started) {
             return Ok(());
         }
         let JobContext { session, outbox, status, table, .. } = *context;
@@ -47,7 +48,7 @@ impl RingJob {
             status.report_ring(&table.own.name, None);
             return Ok(());
         };
-        if self.next_count_at.is_none_or(|at| at <= started) {
+        if is_pause_over(self.next_count_at, started) {
             self.empty(context, cleaner, &mut ring, age).await?;
         }
         if let Some(partition) = ring.turn(session, age).await? {
