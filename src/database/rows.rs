@@ -9,3 +9,4 @@ pub(crate) mod newest_rows;
 pub mod reader;
 pub mod scans;
 pub mod selection;
+pub(crate) mod table_router;

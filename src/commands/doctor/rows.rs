@@ -13,6 +13,7 @@ use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::connect;
 use crate::database::catalog::{TableFacts, columns};
 use crate::database::rows::newest_rows;
+use crate::database::rows::table_router::TableRouter;
 use crate::database::state::notes::{self, Note};
 use crate::database::state::{checkpoint, definition, shard_layout};
 use crate::diagnosis::Diagnosis;
@@ -20,7 +21,7 @@ use crate::features::evidence::outbox;
 use crate::features::predecessor::poller::IneligibleRows;
 use crate::features::shards;
 use crate::message::outbox::{EscapedText, Mapping, OutboxMessage, PoisonError};
-use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
+use crate::message::router::{Record, TableReadingCommand};
 use crate::pgoutput::Row;
 use crate::postgres::{Connector, SqlSession};
 use crate::units::counted;
@@ -96,20 +97,15 @@ async fn read_table(
     }
     let mapping = columns::mapping(&table, &facts).ok()?;
     let relation = Arc::new(facts.relation());
-    let mut router = Router::of_table(&table).ok()?;
-    router.bind(&relation, &mapping).ok()?;
+    let mut router = TableRouter::new(&table, &relation, mapping.clone()).ok()?;
     let mark =
         mapping.mark().and_then(|mark| Some((mark, facts.columns.iter().position(|it| it.name == mark.column)?)));
     let rows = timeout(READ_TIMEOUT, newest_rows::read(connector, &table, &facts, &mapping, relation)).await;
     let sampled = |row: Row| {
-        let message = mapping.message(&row);
-        let routed = message.clone().and_then(|it| router.route_from_table(&it, &row, TableReadingCommand::Backfill));
-        let record = routed.map(|routed| match routed {
-            PublishOrSkip::Publish(record) => Some(record),
-            PublishOrSkip::Skip(_) => None,
-        });
+        let message = mapping.message(&row).ok();
+        let record = router.record(&row, TableReadingCommand::Backfill);
         let is_marked = mark.is_some_and(|(mark, index)| row.text(index).is_some_and(|text| mark.is_set(&text)));
-        SampledRow { row, is_marked, message: message.ok(), record }
+        SampledRow { row, is_marked, message, record }
     };
     let rows = rows.ok()?.ok()?.into_iter().map(sampled).collect();
     let ineligible = if is_before_switch { IneligibleRows::count(session, &table, &facts).await } else { None };

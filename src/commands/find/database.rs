@@ -15,6 +15,7 @@ use crate::database::catalog::{self, InspectedTable, TableFacts, columns};
 use crate::database::rows::creation_time::{self, Readings, created_at};
 use crate::database::rows::criteria::{CriteriaError, RowCriteria, RowIds};
 use crate::database::rows::scans::{self, ScanKind};
+use crate::database::rows::table_router::TableRouter;
 use crate::database::slot_admin::{inspect, refuse};
 use crate::database::state::leader;
 use crate::database::state::notes::{self, Note};
@@ -25,7 +26,7 @@ use crate::features::evidence::outbox;
 use crate::features::evidence::pruned_rows::PrunedRows;
 use crate::features::shards;
 use crate::message::outbox::{Field, Mapping};
-use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
+use crate::message::router::{Router, TableReadingCommand};
 use crate::parking::overview::ROUTE;
 use crate::pgoutput::Row;
 use crate::pgoutput::oid::TIMESTAMPTZ;
@@ -159,8 +160,7 @@ impl Findings {
     async fn add_rows(&mut self, session: &SqlSession, inspected: &InspectedTable) -> Fallible {
         let InspectedTable { table, facts, .. } = inspected;
         let (name, mapping) = (facts.sql(), columns::mapping(table, facts)?);
-        let mut router = Router::of_table(table)?;
-        self.templates.extend(router.topic_templates(&facts.relation(), &mapping));
+        self.templates.extend(Router::of_table(table)?.topic_templates(&facts.relation(), &mapping));
         self.rows_name_topics |= mapping
             .column(Field::Topic)
             .and_then(|index| facts.columns.get(index))
@@ -207,8 +207,7 @@ impl Findings {
             let not_before_ms = known.created_ms.filter(|_| table.own.connect.timestamp.is_none()).map(|ms| ms - error);
             let past = 0..jiff::Timestamp::now().as_millisecond();
             let not_before_ms = not_before_ms.filter(|ms| past.contains(ms)).unwrap_or(0);
-            let event =
-                Event { table: Some(name.clone()), not_before_ms, ..describe(table, &mut router, &row, known)? };
+            let event = Event { table: Some(name.clone()), not_before_ms, ..describe(table, &row, known)? };
             self.events.push(self.with_due_time(event));
         }
         Ok(())
@@ -336,30 +335,21 @@ async fn unsent(session: &SqlSession, settings: &Settings, message_id: &str) -> 
 }
 
 /// Describes the record that the relay's settings give a row.
-fn describe(table: &Table, router: &mut Router, row: &Row, known: TableRowFacts) -> Fallible<Event> {
-    let mapping = Mapping::of_stream(&row.relation, table)?;
-    router.bind(&row.relation, &mapping)?;
-    let readable = mapping.readable(row);
-    // A copy does not keep the whole row in memory.
-    let copy = |bytes: Option<&Bytes>| bytes.map(|bytes| Bytes::copy_from_slice(bytes));
+fn describe(table: &Table, row: &Row, known: TableRowFacts) -> Fallible<Event> {
+    let mut router = TableRouter::of_stream(table, &row.relation)?;
     let mut event = Event {
         time_ms: known.created_ms,
         lacks_mark: table.own.after_publish == AfterPublish::Mark && known.is_confirmed && !known.is_marked,
-        message_id: copy(Some(&readable.message_id)),
-        event_type: copy(readable.event_type.as_ref()),
-        aggregate_id: copy(readable.aggregate_id.as_ref()),
-        key: copy(router.key(&readable, row).as_ref()),
-        topic: router.topic(&readable, row).ok().map(|topic| topic.to_string()),
-        ..Event::default()
+        ..Event::of_row(row, &mut router)
     };
     let skipped =
         |reason| Some((Fate::Skipped, Diagnosis::new(reason, "no action is needed if that setting is intended")));
-    match mapping.message(row).and_then(|message| router.route_from_table(&message, row, TableReadingCommand::Replay)) {
-        Ok(PublishOrSkip::Publish(record)) => {
+    match router.record(row, TableReadingCommand::Replay) {
+        Ok(Some(record)) => {
             event.content = Some(Content::of_row(&record, table));
             event.partition_hash = Some(record.partition_hash);
         }
-        Ok(PublishOrSkip::Skip(_)) => event.stated = skipped("the payload is NULL, and on_null_payload is \"skip\""),
+        Ok(None) => event.stated = skipped("the payload is NULL, and on_null_payload is \"skip\""),
         // The relay parks or skips the row when it reads it.
         Err(_) => {}
     }

@@ -6,10 +6,12 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::records::Content;
+use crate::database::rows::table_router::TableRouter;
 use crate::diagnosis::Diagnosis;
 use crate::features::evidence::find::TableRowFacts;
 use crate::message::outbox::QuotedBytes;
 use crate::names::shell_word;
+use crate::pgoutput::Row;
 
 pub(super) const ASK_CONSUMERS: &str = "ask the topic's consumers whether they have received the message id";
 
@@ -107,6 +109,21 @@ pub(super) struct EventReport {
 }
 
 impl Event {
+    /// Describes a row as far as its columns can be read.
+    pub(super) fn of_row(row: &Row, TableRouter { mapping, router }: &mut TableRouter) -> Event {
+        let readable = mapping.readable(row);
+        // A copy does not keep the whole row in memory.
+        let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
+        Event {
+            key: router.key(&readable, row).map(copy),
+            topic: router.topic(&readable, row).ok().map(|topic| topic.to_string()),
+            message_id: Some(copy(readable.message_id)),
+            event_type: readable.event_type.map(copy),
+            aggregate_id: readable.aggregate_id.map(copy),
+            ..Event::default()
+        }
+    }
+
     pub(super) fn is_confirmed(&self) -> bool {
         self.row.as_ref().is_some_and(|row| row.is_confirmed)
     }

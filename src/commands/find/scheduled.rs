@@ -1,18 +1,16 @@
 //! Collects the wanted events that wait in the scheduled table.
 
-use bytes::Bytes;
-
 use super::EVENTS_MAX;
 use super::database::Findings;
 use super::event::{Event, Fate};
 use crate::database::catalog::scheduled::{self, ScheduledTable};
 use crate::database::catalog::{InspectedTable, columns};
+use crate::database::rows::table_router::TableRouter;
 use crate::database::state::interval::integer_id;
 use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
 use crate::features::evidence::find::ScheduledRowFacts;
 use crate::features::scheduled::rejection_remedy;
-use crate::message::router::Router;
 use crate::parking::waiting_rows;
 use crate::postgres::Client;
 
@@ -56,24 +54,15 @@ impl Findings {
             return Ok(Vec::new());
         }
         let condition = self.condition(facts, &mapping)?;
-        let mut router = Router::of_table(table)?;
-        // A copy does not keep the whole row in memory.
-        let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
         let mut events = Vec::new();
         for (row, known) in scheduled.rows(client, &mapping, &condition, SCHEDULED_MAX as i64 + 1).await? {
-            router.bind(&row.relation, &mapping)?;
-            let readable = mapping.readable(&row);
+            let mut router = TableRouter::new(table, &row.relation, mapping.clone())?;
             events.push(Event {
                 table: Some(scheduled.name.clone()),
                 time_ms: known.created_ms,
-                key: router.key(&readable, &row).map(copy),
-                topic: router.topic(&readable, &row).ok().map(|topic| topic.to_string()),
-                message_id: Some(copy(readable.message_id)),
-                event_type: readable.event_type.map(copy),
-                aggregate_id: readable.aggregate_id.map(copy),
                 stated: Some((Fate::Scheduled, self.why_waiting(&scheduled.name, &scheduled.name, &known))),
                 scheduled_for: Some(known.available_at),
-                ..Event::default()
+                ..Event::of_row(&row, &mut router)
             });
         }
         Ok(events)

@@ -15,12 +15,12 @@ use tokio::time::timeout;
 use crate::config::{OnMovedKeys, Outbox, Settings, Table};
 use crate::database::catalog;
 use crate::database::rows::reader::TableReader;
+use crate::database::rows::table_router::TableRouter;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::reading::sample::{SampleSize, TopicSampler};
 use crate::kafka::reading::scanner::ScanFailure;
-use crate::message::outbox::Mapping;
-use crate::message::router::{PublishOrSkip, Record, Router, TableReadingCommand};
+use crate::message::router::{Record, TableReadingCommand};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::Relation;
 use crate::postgres::{Client, Connector};
@@ -171,9 +171,7 @@ async fn first_record_of_each_topic(
     let mut relation = facts.relation();
     relation.columns.retain(|column| mapped.contains(&column.name));
     let relation: Arc<Relation> = Arc::new(relation);
-    let mapping = Mapping::of_stream(&relation, table).ok()?;
-    let mut router = Router::of_table(table).ok()?;
-    router.bind(&relation, &mapping).ok()?;
+    let mut router = TableRouter::of_stream(table, &relation).ok()?;
     let columns = Vec::from_iter(mapped.iter().map(|name| quote_ident(name))).join(", ");
     let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
     let mut reader = TableReader::connect(&Connector::new(&table.postgres).ok()?, APPLICATION_NAME).await.ok()?;
@@ -184,10 +182,7 @@ async fn first_record_of_each_topic(
         .ok()?;
     reader.fetch().await.ok()?;
     while let Some(read) = reader.row().await.ok()? {
-        let routed = mapping
-            .message(&read.row)
-            .and_then(|message| router.route_from_table(&message, &read.row, TableReadingCommand::Backfill));
-        if let Ok(PublishOrSkip::Publish(record)) = routed
+        if let Ok(Some(record)) = router.record(&read.row, TableReadingCommand::Backfill)
             && records.len() < TOPICS_MAX
         {
             records.entry(record.topic.clone()).or_insert(record);

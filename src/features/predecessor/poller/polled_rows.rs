@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use crate::config::{AfterPublish, Outbox};
 use crate::database::catalog::checkpoint::HoldingCommand;
 use crate::database::catalog::{InspectedTable, Inspection, columns};
+use crate::database::rows::table_router::TableRouter;
 use crate::database::state::pre_slot_rows;
 use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
@@ -17,8 +18,7 @@ use crate::features::predecessor::continuity::may_have_other_records;
 use crate::features::predecessor::poller::can_backfill;
 use crate::features::republish::copied_slot::{CopiedSlot, SlotSection, WantedTable};
 use crate::message::identity::{IdentityReader, RowKey};
-use crate::message::outbox::Mapping;
-use crate::message::router::{PublishOrSkip, Router, TableReadingCommand};
+use crate::message::router::TableReadingCommand;
 use crate::pgoutput::Row;
 use crate::postgres::{Client, Connector};
 
@@ -81,14 +81,8 @@ impl<'a> FirstWaitingRow<'a> {
     }
 
     fn topic(&self) -> Option<Arc<str>> {
-        let mapping = Mapping::of_stream(&self.row.relation, &self.source.table).ok()?;
-        let mut router = Router::of_table(&self.source.table).ok()?;
-        router.bind(&self.row.relation, &mapping).ok()?;
-        let message = mapping.message(&self.row).ok()?;
-        match router.route_from_table(&message, &self.row, TableReadingCommand::Backfill).ok()? {
-            PublishOrSkip::Publish(record) => Some(record.topic),
-            PublishOrSkip::Skip(_) => None,
-        }
+        let mut router = TableRouter::of_stream(&self.source.table, &self.row.relation).ok()?;
+        Some(router.record(&self.row, TableReadingCommand::Backfill).ok()??.topic)
     }
 }
 

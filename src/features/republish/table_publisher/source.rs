@@ -8,6 +8,7 @@ use crate::config::Table;
 use crate::database::catalog::TableFacts;
 use crate::database::catalog::columns::{self, ColumnsError};
 use crate::database::rows::due_times::OffsetQuery;
+use crate::database::rows::table_router::TableRouter;
 use crate::message::identity::IdentityReader;
 use crate::message::identity::RowKey;
 use crate::message::outbox::Moment;
@@ -66,9 +67,7 @@ impl<'a> ValidatedTable<'a> {
         facts: &TableFacts,
         relation: &Arc<Relation>,
     ) -> Result<ValidatedTable<'a>, ColumnsError> {
-        let mapping = Mapping::of_stream(relation, table)?;
-        let mut router = Router::of_table(table)?;
-        router.bind(relation, &mapping)?;
+        let TableRouter { mapping, router } = TableRouter::of_stream(table, relation)?;
         // The publication does not send the mark.
         let columns = crate::config::Columns { published_at: Vec::new(), ..table.own.columns.clone() };
         let id_column = Mapping::resolve(relation, &columns, table.own.preset)?.column(Field::Id);
