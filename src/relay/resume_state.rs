@@ -178,36 +178,27 @@ mod tests {
             name: "walpost".into(),
             plugin: Some("pgoutput".into()),
             database: Some("app".into()),
-            active: false,
             restart_lsn: Some(Lsn(at)),
             confirmed_flush_lsn: Some(Lsn(at)),
             wal_status: Some(WalStatus::Reserved),
-            safe_wal_size: None,
-            failover: false,
-            current_lsn: None,
-            holder: None,
             ..SlotFacts::default()
         }
     }
 
     fn checkpoint(epoch: i64, confirmed: u64) -> Checkpoint {
         Checkpoint {
-            was_refused: false,
             slot_name: "walpost".into(),
             relay_name: "orders".into(),
             system_identifier: "7300000000000000001".into(),
             timeline: 1,
             database_oid: 5,
             table_oid: 16_400,
-            kafka_cluster_id: None,
             fingerprint: "same".into(),
             epoch,
             confirmed_lsn: Lsn(confirmed),
-            horizon: None,
-            pending: None,
-            state: LastHolderState::Streaming,
             holder: Some("us".to_owned().into()),
             age_seconds: 1.0,
+            ..Checkpoint::default()
         }
     }
 

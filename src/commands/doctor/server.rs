@@ -353,18 +353,13 @@ mod tests {
         ServerFacts {
             version: 170_011,
             version_text: "17.11".into(),
-            in_recovery: false,
             database: "app".into(),
             database_oid: 5,
             encoding: "UTF8".into(),
-            clock: 0.0,
             settings: settings.into_iter().collect(),
             role: "relay".into(),
-            superuser: false,
-            signs: Default::default(),
-            senders_used: 0,
             slots: vec![slot("other", true, 0)],
-            synchronous: Default::default(),
+            ..ServerFacts::default()
         }
     }
 

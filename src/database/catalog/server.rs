@@ -15,7 +15,7 @@ use crate::postgres::{Client, QueryError, query};
 pub(crate) const OLDEST_VERSION: u32 = 140_000;
 
 /// The server as its settings and system views describe it.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct ServerFacts {
     /// The version as a number, such as 170011 for 17.11.
     pub version: u32,
@@ -271,18 +271,12 @@ mod tests {
         ServerFacts {
             version: 180_000,
             version_text: "18.0".into(),
-            in_recovery: false,
             database: "app".into(),
             database_oid: 5,
             encoding: "UTF8".into(),
-            clock: 0.0,
             settings,
             role: "relay".into(),
-            superuser: false,
-            signs: Default::default(),
-            senders_used: 0,
-            slots: Vec::new(),
-            synchronous: SynchronousStandbys::default(),
+            ..ServerFacts::default()
         }
     }
 

@@ -16,6 +16,7 @@ pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(10);
 pub(crate) const BEHIND: Duration = Duration::from_secs(10);
 
 /// The facts about a session from which its state is derived.
+#[derive(Default)]
 pub(crate) struct SessionFacts<'a> {
     /// The reason why the publisher has stopped, if user intervention is required.
     pub stopped: Option<&'a Diagnosis>,
@@ -303,26 +304,7 @@ mod tests {
     use crate::kafka::Ticket;
 
     fn calm() -> SessionFacts<'static> {
-        SessionFacts {
-            stopped: None,
-            draining: false,
-            waiting: None,
-            awaited_topic: None,
-            rows_wait: false,
-            only_parking_waits: false,
-            is_reading_blocked: false,
-            since_delivery: Duration::from_secs(3600),
-            oldest: None,
-            under_min_isr: None,
-            kafka_error: None,
-            kafka_throttled: false,
-            kafka_connected: false,
-            behind: None,
-            quiet: false,
-            server: None,
-            unreadable: None,
-            unread: None,
-        }
+        SessionFacts { since_delivery: Duration::from_secs(3600), ..SessionFacts::default() }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 use super::super::CheckSeverity::{self, Fail, Ok, Skip, Warn};
 use super::*;
-use crate::config::Preset;
+use crate::config::{Preset, Settings};
 use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState};
 use crate::database::catalog::{PublishedTable, RelationName};
 use crate::names::TableName;
@@ -13,22 +13,16 @@ fn publication() -> PublicationFacts {
     let schema = "public".to_owned();
     let name = "outbox_messages".to_owned();
     PublicationFacts {
-        entry_version: String::new(),
-        other_tables: Vec::new(),
         oid: 1,
         name: "walpost".into(),
         owner: "app".into(),
         owned: true,
-        all_tables: false,
         inserts: true,
-        other_operations: Default::default(),
         via_root: true,
         in_itself: true,
-        in_ancestor: false,
-        in_schema: false,
-        has_column_list: false,
         tables: vec![RelationName { oid: 16400, schema: schema.clone(), name: name.clone() }],
         published: vec![PublishedTable { schema, name, columns: None, row_filter: None }],
+        ..PublicationFacts::default()
     }
 }
 
@@ -39,34 +33,10 @@ fn odd(
 ) -> Vec<(&'static str, CheckSeverity, String)> {
     let name = TableName { schema: None, name: "outbox_messages".into() };
     let columns = vec!["aggregate_id".to_owned(), "payload".to_owned()];
-    let wanted = DesiredState {
-        without_table: false,
-        without_shared_grants: false,
-        table: &name,
-        publication: "walpost",
-        slot: "walpost",
-        columns: Some(columns.clone()),
-        create_table: None,
-        grants: None,
-        row_filter: None,
-        add_row_filter: false,
-        grant_update: None,
-        grant_delete: false,
-        grant_drop: false,
-        creates_ring: false,
-        key: Vec::new(),
-        all_columns: false,
-        removes_list: false,
-    };
-    let present = CurrentState {
-        version: 170_000,
-        table,
-        publication,
-        slot: None,
-        schema_version: None,
-        lacks_added_tables: false,
-        current_schema: "public",
-    };
+    let settings = Settings::default();
+    let wanted = DesiredState { columns: Some(columns.clone()), ..DesiredState::new(&settings, &name) };
+    let present =
+        CurrentState { version: 170_000, table, publication, current_schema: "public", ..CurrentState::default() };
     let plan = setup_plan::plan(&wanted, &present);
     let input = PublicationInput {
         name: "walpost",

@@ -28,22 +28,18 @@ fn slot() -> SlotFacts {
 
 fn checkpoint() -> Checkpoint {
     Checkpoint {
-        was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "walpost".into(),
         system_identifier: HISTORY.into(),
         timeline: 1,
         database_oid: 5,
         table_oid: 1,
-        kafka_cluster_id: None,
         fingerprint: "f".into(),
         epoch: 1,
         confirmed_lsn: Lsn(0x1000),
-        horizon: None,
-        pending: None,
         state: LastHolderState::SignedOff,
-        holder: None,
         age_seconds: 2.0,
+        ..Checkpoint::default()
     }
 }
 
@@ -53,18 +49,12 @@ fn odd(change: impl FnOnce(&mut SlotCheckFixture)) -> Vec<(&'static str, CheckSe
     let server = ServerFacts {
         version: 170_000,
         version_text: "17".into(),
-        in_recovery: false,
         database: "app".into(),
         database_oid: 5,
         encoding: "UTF8".into(),
-        clock: 0.0,
         settings: [("max_slot_wal_keep_size".to_owned(), cap)].into(),
         role: "relay".into(),
-        superuser: false,
-        signs: Default::default(),
-        senders_used: 0,
-        slots: Vec::new(),
-        synchronous: Default::default(),
+        ..ServerFacts::default()
     };
     let mut case = SlotCheckFixture {
         settings: Settings::default(),

@@ -20,21 +20,15 @@ fn slot() -> SlotFacts {
         name: "walpost".into(),
         plugin: Some("pgoutput".into()),
         database: Some("app".into()),
-        active: false,
         restart_lsn: Some(Lsn(0x0800)),
         confirmed_flush_lsn: Some(Lsn(0x1000)),
         wal_status: Some(WalStatus::Reserved),
-        safe_wal_size: None,
-        failover: false,
-        current_lsn: None,
-        holder: None,
         ..SlotFacts::default()
     }
 }
 
 fn checkpoint() -> Checkpoint {
     Checkpoint {
-        was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "orders".into(),
         system_identifier: HISTORY.into(),
@@ -46,10 +40,8 @@ fn checkpoint() -> Checkpoint {
         epoch: 1_700_000_000,
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(700),
-        pending: None,
-        state: LastHolderState::Streaming,
-        holder: None,
         age_seconds: 1.0,
+        ..Checkpoint::default()
     }
 }
 

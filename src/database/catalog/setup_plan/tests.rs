@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::database::catalog::{
-    GeneratedKind, Persistence, PublishedTable, RelationKind, RelationName, SchemaHint, TableLookup, usable,
+    Persistence, PublishedTable, RelationKind, RelationName, SchemaHint, TableLookup, usable,
 };
 
 fn table() -> TableFacts {
@@ -12,21 +12,11 @@ fn table() -> TableFacts {
         schema: "public".into(),
         name: "outbox_messages".into(),
         owner: "app".into(),
-        kind: RelationKind::Table,
-        persistence: Persistence::Permanent,
         replica_identity: "d".into(),
-        row_security: false,
         estimated_rows: -1,
         has_primary_key: true,
-        ancestors: Vec::new(),
-        unlogged_partitions: Vec::new(),
-        foreign_partitions: Vec::new(),
-        default_partitions: Vec::new(),
-        children: Vec::new(),
-        has_had_children: false,
-        moving_columns: Vec::new(),
-        is_ring: false,
         columns: columns.map(|name| column(name, "text")).into(),
+        ..TableFacts::default()
     }
 }
 
@@ -39,29 +29,20 @@ fn column(name: &str, type_name: &str) -> ColumnFacts {
         type_oid,
         value_type_oid: type_oid,
         type_name: type_name.into(),
-        not_null: false,
-        has_default: false,
-        identity: false,
-        generated: GeneratedKind::No,
         key: name == "id",
+        ..ColumnFacts::default()
     }
 }
 
 fn publication(columns: &[&str]) -> PublicationFacts {
     PublicationFacts {
-        entry_version: String::new(),
-        other_tables: Vec::new(),
         oid: 16500,
         name: "walpost".into(),
         owner: "app".into(),
         owned: true,
-        all_tables: false,
         inserts: true,
-        other_operations: Default::default(),
         via_root: true,
         in_itself: true,
-        in_ancestor: false,
-        in_schema: false,
         has_column_list: true,
         tables: vec![RelationName { oid: 16400, schema: "public".into(), name: "outbox_messages".into() }],
         published: vec![PublishedTable {
@@ -70,6 +51,7 @@ fn publication(columns: &[&str]) -> PublicationFacts {
             columns: Some(columns.iter().map(|&name| name.to_owned()).collect()),
             row_filter: None,
         }],
+        ..PublicationFacts::default()
     }
 }
 
@@ -93,25 +75,8 @@ fn planned(version: u32, publication: Option<&PublicationFacts>, slot: Option<&S
     let name = name();
     let table = table();
     let columns = Some(strings(&["aggregate_id", "payload"]));
-    let wanted = DesiredState {
-        without_table: false,
-        without_shared_grants: false,
-        table: &name,
-        publication: "walpost",
-        slot: "walpost",
-        columns,
-        create_table: None,
-        grants: None,
-        row_filter: None,
-        add_row_filter: false,
-        grant_update: None,
-        grant_delete: false,
-        grant_drop: false,
-        creates_ring: false,
-        key: Vec::new(),
-        all_columns: false,
-        removes_list: false,
-    };
+    let settings = Settings::default();
+    let wanted = DesiredState { columns, ..DesiredState::new(&settings, &name) };
     let current_schema = "public";
     plan(
         &wanted,
@@ -134,34 +99,13 @@ fn sql_of(plan: &SetupPlan, kind: SetupObjectKind) -> String {
 #[test]
 fn the_plan_for_an_empty_database_creates_all_objects_and_the_slot_last() {
     let name = name();
+    let settings = Settings::default();
     let wanted = DesiredState {
-        without_table: false,
-        without_shared_grants: false,
-        table: &name,
-        publication: "walpost",
-        slot: "walpost",
-        columns: None,
         create_table: Some(Preset::Walpost),
         grants: Some("Relay Role"),
-        row_filter: None,
-        add_row_filter: false,
-        grant_update: None,
-        grant_delete: false,
-        grant_drop: false,
-        creates_ring: false,
-        key: Vec::new(),
-        all_columns: false,
-        removes_list: false,
+        ..DesiredState::new(&settings, &name)
     };
-    let present = CurrentState {
-        version: 170_000,
-        table: None,
-        publication: None,
-        slot: None,
-        schema_version: None,
-        lacks_added_tables: false,
-        current_schema: "App",
-    };
+    let present = CurrentState { version: 170_000, current_schema: "App", ..CurrentState::default() };
     let plan = plan(&wanted, &present);
     let kinds: Vec<SetupObjectKind> = plan.steps.iter().map(|step| step.kind).collect();
     assert_eq!(
@@ -269,34 +213,15 @@ fn inserts_are_added_to_the_existing_operations_of_a_publication() {
 #[test]
 fn odd_names_are_quoted_everywhere() {
     let name = TableName { schema: Some("My \"App\"".into()), name: "Order Out; box".into() };
+    let settings = Settings::default();
     let wanted = DesiredState {
-        without_table: false,
-        without_shared_grants: false,
-        table: &name,
         publication: "Odd, Pub",
-        slot: "walpost",
         columns: Some(strings(&["Payload", "order"])),
         create_table: Some(Preset::Debezium),
         grants: Some("o'neil"),
-        row_filter: None,
-        add_row_filter: false,
-        grant_update: None,
-        grant_delete: false,
-        grant_drop: false,
-        creates_ring: false,
-        key: Vec::new(),
-        all_columns: false,
-        removes_list: false,
+        ..DesiredState::new(&settings, &name)
     };
-    let present = CurrentState {
-        version: 180_000,
-        table: None,
-        publication: None,
-        slot: None,
-        schema_version: None,
-        lacks_added_tables: false,
-        current_schema: "public",
-    };
+    let present = CurrentState { version: 180_000, current_schema: "public", ..CurrentState::default() };
     let plan = plan(&wanted, &present);
     let table = "\"My \"\"App\"\"\".\"Order Out; box\"";
     assert!(sql_of(&plan, SetupObjectKind::Table).contains(&format!("CREATE TABLE {table} (")));

@@ -1,25 +1,19 @@
 use super::*;
+use crate::database::catalog::PublishedTable;
 use crate::database::catalog::setup_plan::preset_table;
-use crate::database::catalog::{PublishedTable, RelationName};
 
 fn checkpoint(change: impl FnOnce(&mut Checkpoint)) -> Checkpoint {
     let mut checkpoint = Checkpoint {
-        was_refused: false,
         slot_name: "walpost".into(),
         relay_name: "walpost".into(),
         system_identifier: "7".into(),
         timeline: 1,
         database_oid: 5,
         table_oid: 16_385,
-        kafka_cluster_id: None,
-        fingerprint: "".into(),
         epoch: 1,
         confirmed_lsn: Lsn(0x1000),
         horizon: Some(757),
-        pending: None,
-        state: LastHolderState::Streaming,
-        age_seconds: 0.0,
-        holder: None,
+        ..Checkpoint::default()
     };
     change(&mut checkpoint);
     checkpoint
@@ -131,27 +125,19 @@ fn rows_that_the_publication_omits_are_not_read() {
         streamed("topic", GeneratedKind::No),
     ];
     let mut publication = PublicationFacts {
-        entry_version: String::new(),
         oid: 1,
         name: "walpost".into(),
-        owner: String::new(),
         owned: true,
-        all_tables: false,
         inserts: true,
-        other_operations: Default::default(),
         via_root: true,
         in_itself: true,
-        in_ancestor: false,
-        in_schema: false,
-        has_column_list: false,
-        tables: Vec::<RelationName>::new(),
         published: vec![PublishedTable {
             schema: "public".into(),
             name: "outbox_messages".into(),
             columns: None,
             row_filter: None,
         }],
-        other_tables: Vec::new(),
+        ..PublicationFacts::default()
     };
     let names = |publication: &PublicationFacts, version| {
         let relation = streamed_relation(&table, &columns, publication, version);
