@@ -25,6 +25,7 @@ fn a_plain_table_with_default_settings_is_never_read_and_gets_no_receipts() {
     let before = scans_when_idle();
     let relay = outbox.walpost("run").spawn();
     outbox.wait_horizon();
+    relay.settle();
     relay.stop();
     assert_eq!((scans_when_idle(), receipts(&outbox), &*outbox.published()), (before, 0, "a b"));
 
