@@ -58,7 +58,7 @@ async fn until(condition: impl FnMut(&State) -> bool) {
 /// Opens the socket, if the environment names one.
 pub(crate) fn listen() {
     let Some(path) = std::env::var_os(PATH_VARIABLE) else { return };
-    let listener = UnixListener::bind(path).expect("the test names a socket that can be created");
+    let Ok(listener) = UnixListener::bind(path) else { return tracing::warn!("the test channel cannot be opened") };
     STATE.get_or_init(watch::Sender::default);
     tokio::spawn(async move {
         while let Ok((connection, _)) = listener.accept().await {

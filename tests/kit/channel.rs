@@ -65,8 +65,8 @@ impl Drop for Channel {
     }
 }
 
-/// Asks every running relay to move its checkpoint and its horizon to the present. Returns whether there is such a relay,
-/// and all of them have done so.
+/// Asks every running relay to move its checkpoint and its horizon to the present. Returns whether there is such a
+/// relay, and all of them have done so.
 pub(crate) fn settle_horizons() -> bool {
     let sockets = SOCKETS.lock().expect("no panic under this lock").clone();
     let (mut answered, mut silent) = (0, 0);

@@ -117,7 +117,7 @@ fn a_drop_is_not_repeated_while_the_same_dump_runs_slow() {
     dump.execute("begin; select from outbox_messages");
     let relay = outbox.walpost("run").spawn();
     relay.wait_log("due is kept", seconds(60));
-    // The metric has the time of the last pass. The relay is not asked to settle, so that its own timer starts the next.
+    // The metric has the time of the last pass. Only the relay's own timer starts the next one.
     let first_pass = outbox.sql.number("select extract(epoch from now())::int8") as f64;
     wait_for(seconds(120), "another pass", || {
         relay.metric("walpost_last_prune_timestamp_seconds", "") > Some(first_pass + 30.0)
