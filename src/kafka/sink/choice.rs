@@ -97,7 +97,7 @@ impl ProducerChoice {
         &self.reason
     }
 
-    /// Whether the direct producer may replace an exhausted pool now.
+    /// Whether the direct producer may replace the pool now.
     pub(crate) fn may_switch(&self, now: Instant) -> bool {
         let ChoiceState::Librdkafka { not_before } = self.state else { return false };
         not_before.is_none_or(|at| now >= at)
@@ -111,7 +111,7 @@ impl ProducerChoice {
     /// Chooses the direct producer, which has reached the cluster.
     pub(crate) fn switch_to_direct(&mut self, now: Instant) {
         self.state = ChoiceState::Direct { since: now, before: self.latest, slow_samples: 0 };
-        self.reason = "partitions kept waiting for librdkafka's connections".into();
+        self.reason = "partitions kept waiting for librdkafka, which sends a request for each".into();
         self.sample = Sample::starting_at(now);
     }
 

@@ -68,10 +68,10 @@ impl KafkaSink {
     }
 
     fn needs_direct_producer(&mut self, now: Instant) -> bool {
-        let is_exhausted = self.producers.is_pool_exhausted(SWITCH_AFTER, now);
+        let is_too_slow = self.producers.is_pool_exhausted(SWITCH_AFTER, now) || self.gathering.has_large_backlog();
         #[cfg(feature = "simulation")]
-        let is_exhausted = self.follow_script(now).unwrap_or(is_exhausted);
-        is_exhausted && self.pending.in_flight().next().is_none_or(|(_, oldest)| now < oldest.sent_at + ANSWERS_WITHIN)
+        let is_too_slow = self.follow_script(now).unwrap_or(is_too_slow);
+        is_too_slow && self.pending.in_flight().next().is_none_or(|(_, oldest)| now < oldest.sent_at + ANSWERS_WITHIN)
     }
 
     #[cfg(feature = "simulation")]

@@ -27,6 +27,9 @@ const BACKLOG_LAG: Duration = Duration::from_secs(2);
 const CAUGHT_UP_FOR: Duration = Duration::from_secs(2);
 /// At most one backlog in this period gets its own producers, because brokers keep the state of a producer for a day.
 const BACKLOG_EVERY: Duration = Duration::from_secs(600);
+/// A backlog is large if it continues for this many records, and if they wait for this many partitions.
+const LARGE_RECORDS: usize = 5_000;
+const LARGE_PARTITIONS: usize = 4;
 
 /// Decides which records wait, and whether they amount to a backlog.
 pub(crate) struct Gathering {
@@ -40,6 +43,9 @@ pub(crate) struct Gathering {
     backlog_began_at: Option<Instant>,
     /// The time at which the backlog ends, unless late records are still pending.
     backlog_until: Option<Instant>,
+    /// The newest ticket at the beginning of the backlog.
+    backlog_ticket: usize,
+    is_large: bool,
 }
 
 impl Gathering {
@@ -52,6 +58,8 @@ impl Gathering {
             newest: None,
             backlog_began_at: None,
             backlog_until: None,
+            backlog_ticket: 0,
+            is_large: false,
         }
     }
 
@@ -73,6 +81,11 @@ impl Gathering {
         if self.lag >= BACKLOG_LAG && self.backlog_began_at.is_none_or(|at| now >= at + BACKLOG_EVERY) {
             self.backlog_began_at = Some(now);
             self.backlog_until = Some(now + CAUGHT_UP_FOR);
+            self.backlog_ticket = newest;
+            self.is_large = false;
+        }
+        if newest >= self.backlog_ticket + LARGE_RECORDS && partitions >= LARGE_PARTITIONS {
+            self.is_large = true;
         }
         let window = self.window_records.min(self.window_bytes / (self.mean_bytes + RECORD_OVERHEAD));
         let enough = (window * WINDOW_SHARE).min(partitions.max(1) as f64 * PARTITION_BYTES / self.mean_bytes);
@@ -87,6 +100,11 @@ impl Gathering {
         }
         self.backlog_until.take_if(|until| now >= *until);
         self.backlog_until.is_some()
+    }
+
+    /// Whether the backlog in progress would drain sooner if its partitions shared their requests.
+    pub(crate) fn has_large_backlog(&self) -> bool {
+        self.backlog_until.is_some() && self.is_large
     }
 }
 
@@ -130,6 +148,22 @@ mod tests {
         for (now, waits) in [(start + IDLE / 2, true), (start + IDLE, false)] {
             gathering.on_idle(now);
             assert_eq!(gathering.hold(NEWEST, start, 12, now), waits);
+        }
+    }
+
+    #[test]
+    fn only_a_backlog_of_many_records_and_several_partitions_is_large() {
+        let start = Instant::now();
+        for (lag, records, partitions, is_large) in
+            [(60, 5_000, 4, true), (60, 4_999, 240, false), (60, 100_000, 3, false), (1, 100_000, 240, false)]
+        {
+            let mut gathering = after_records(lag * SECOND, start);
+            gathering.hold(NEWEST, start, partitions, start);
+            gathering.on_record(NEWEST + records, 400, lag * SECOND, start);
+            gathering.hold(NEWEST, start, partitions, start);
+            assert_eq!(gathering.has_large_backlog(), is_large, "{lag} s, {records} records, {partitions} partitions");
+            gathering.update_backlog(false, start + CAUGHT_UP_FOR);
+            assert!(!gathering.has_large_backlog());
         }
     }
 
