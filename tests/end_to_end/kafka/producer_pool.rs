@@ -131,6 +131,41 @@ fn a_switch_of_the_producer_survives_kills_and_a_frozen_broker() {
 }
 
 #[test]
+#[ignore = "slow: starts two brokers of its own"]
+fn two_shards_switch_their_producers_with_tls_and_scram_and_keep_them_under_a_quota() {
+    let authority = CertificateAuthority::new("walpost tests");
+    let builder = Kafka::builder().brokers(2).heap("256m").proxied();
+    let builder = builder.secure(authority.issue(&["localhost", "127.0.0.1"]), &authority).property(
+        "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,PROXIED:SASL_SSL,SECURE:SASL_SSL\n\
+         listener.name.proxied.scram-sha-256.sasl.jaas.config=\
+         org.apache.kafka.common.security.scram.ScramLoginModule required;",
+    );
+    let kafka = delayed(builder.start());
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::without_setup(&postgres, &kafka, TablePreset::Walpost);
+    fixture.walpost("setup --shards 2").succeeds(seconds(30));
+    let workload = fixture.workload().writers(2).transactions_per_second(60).largest_transaction(10);
+    workload.topics().iter().for_each(|topic| kafka.create_topic(topic, 2 * PARTITIONS, &[]));
+    let run = fixture.walpost("run").scram_user(&kafka, &authority).env("WALPOST_BROKERS", kafka.proxied_bootstrap());
+    let relay = run.env("WALPOST_KAFKA_MAX_PRODUCERS", "1").spawn();
+    relay.wait_streaming();
+
+    let load = workload.start();
+    let switches = |to: &str| relay.log().matches(&format!("{to} takes over")).count();
+    wait_for(seconds(120), "both shards to switch", || switches("the direct producer") == 2);
+    kafka.configure("users", SCRAM_USER, "producer_byte_rate=30000");
+    // This is longer than the direct producer may deliver less for any other reason.
+    let throttled = || relay.metric("walpost_kafka_throttled_seconds_total", "").unwrap_or_default();
+    wait_for(seconds(120), "the quota to delay the relay", || throttled() > 30.0);
+    let expected = load.stop();
+    kafka.configure("users", SCRAM_USER, "producer_byte_rate=100000000");
+    kafka.wait_arrived(&workload, &expected, seconds(120));
+    assert_eq!((switches("the direct producer"), switches("librdkafka")), (2, 0), "{}", relay.log());
+    relay.stop();
+    kafka.verify_shards(2, &workload, &expected).assert_exactly_once();
+}
+
+#[test]
 fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows_slow() {
     let kafka = Kafka::turn_on_two_brokers();
     let postgres = Postgres::start_major(MAJOR);
@@ -138,15 +173,38 @@ fn a_backlog_keeps_its_order_through_a_restart_and_is_followed_by_new_rows_slow(
     let workload = fixture.workload().rows(60_000).largest_transaction(1_000);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
     let mut expected = workload.run();
-    let relay = fixture.walpost("run").spawn();
+    let start = || fixture.walpost("run").producer(Producer::Librdkafka).spawn();
+    let relay = start();
     relay.wait_published(5_000, seconds(120));
     relay.stop();
 
-    let relay = fixture.walpost("run").spawn();
+    let relay = start();
     let workload = workload.rows(1_000).largest_transaction(5);
     expected.extend(workload.run());
     kafka.wait_arrived(&workload, &expected, seconds(180));
     relay.stop();
+    kafka.verify(&workload, &expected).assert_exactly_once();
+}
+
+#[test]
+fn the_direct_producer_replaces_librdkafka_in_a_large_backlog_but_not_in_a_small_one_slow() {
+    let kafka = Kafka::turn_on_two_brokers();
+    let postgres = Postgres::start_major(MAJOR);
+    let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    let mut workload = fixture.workload().largest_transaction(1_000);
+    workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
+    let mut expected = Vec::new();
+    for (rows, switches) in [(2_000, 0), (50_000, 1)] {
+        workload = workload.rows(rows);
+        expected.extend(workload.run());
+        let is_late = "select max(created_at) < now() - interval '3 s' from outbox_messages";
+        wait_for(seconds(10), "the rows to be late", || fixture.sql().is_true(is_late));
+        let relay = fixture.walpost("run").spawn();
+        kafka.wait_arrived(&workload, &expected, seconds(120));
+        assert_eq!(relay.log().matches("takes over").count(), switches, "{}", relay.log_tail());
+        assert_eq!(relay.status()["producers"]["direct"], switches == 1);
+        relay.stop();
+    }
     kafka.verify(&workload, &expected).assert_exactly_once();
 }
 
