@@ -2,20 +2,26 @@
 //! looks the same on a light and on a dark page.
 
 use super::markdown::number;
-use super::plan::{self, EVENT_IN_EVERY};
-use super::results::Results;
+use super::plan::{self, BACKLOG_PARTITIONS, EVENT_IN_EVERY, Form};
+use super::published::Published;
 use super::spec::{Peer, Spec};
 use super::tables::heading;
 
 const PEERS: [Peer; 5] = [Peer::Walpost, Peer::PollingNotify, Peer::Polling, Peer::DebeziumTuned, Peer::None];
 
-/// The figure of each panel, and its title. The writers' own CPU time is left out, because it varies more between runs
-/// than between relays.
-const PANELS: [(&str, &str); 3] = [
-    ("p50_ms", "Median latency, ms"),
-    ("background_cpu_us", "CPU time of Postgres outside the writers, µs"),
-    ("wal_bytes", "WAL per transaction, bytes"),
-];
+/// Returns the load of each panel, its figure and its title. The writers' own CPU time is left out, because it varies more
+/// between runs than between relays.
+fn panels() -> [(Spec, &'static str, &'static str); 4] {
+    let [_, _, volume] = plan::volumes();
+    let backlog = plan::replicated_backlog(0, BACKLOG_PARTITIONS[1]);
+    let business = plan::business_load(EVENT_IN_EVERY[0], 0);
+    [
+        (volume, "p50_ms", "Median latency at 5,000 events/s, ms"),
+        (backlog, "rate", "Backlog, rows per second (more is better)"),
+        (business.clone(), "wal_bytes", "WAL per transaction, bytes"),
+        (business, "background_cpu_us", "CPU time of Postgres outside the writers, µs"),
+    ]
+}
 
 const BACKGROUND_COLOR: &str = "#f6f8fa";
 const TEXT_COLOR: &str = "#1f2328";
@@ -25,19 +31,18 @@ const OTHER_COLOR: &str = "#818b98";
 const WIDTH: usize = 380;
 const MARGIN: usize = 14;
 const BARS_LEFT: usize = 156;
-const LONGEST_BAR: f64 = 166.0;
+const LONGEST_BAR: f64 = 150.0;
 const ROW_HEIGHT: usize = 23;
 const PANEL_GAP: usize = 12;
 
-/// Returns an SVG image of the load with an event in every transaction, or `None` if the results lack one of its figures.
-pub fn business(results: &Results) -> Option<String> {
-    let load = plan::business_load(EVENT_IN_EVERY[0], 0);
+/// Returns an SVG image of the short form's figures, or `None` if one of them is missing.
+pub fn draw(published: &Published) -> Option<String> {
     let mut elements = Vec::new();
     let mut top = MARGIN;
-    for (figure, title) in PANELS {
+    for (load, figure, title) in panels() {
         elements.push(format!(r#"<text x="{MARGIN}" y="{}" font-weight="bold">{title}</text>"#, top + 14));
         top += ROW_HEIGHT;
-        let bars = values(results, &load, figure)?;
+        let bars = values(published, &load, figure)?;
         let highest = bars.iter().map(|&(_, value)| value).max_by(f64::total_cmp)?;
         for (peer, value) in bars {
             let length = (value / highest * LONGEST_BAR).ceil() as usize;
@@ -56,10 +61,16 @@ pub fn business(results: &Results) -> Option<String> {
     Some([vec![start, background], elements].concat().join("\n  ") + "\n</svg>\n")
 }
 
-/// Returns the figure of each peer that has it. Without a relay, events have no latency.
-fn values(results: &Results, load: &Spec, figure: &str) -> Option<Vec<(Peer, f64)>> {
-    let peers = PEERS.into_iter().filter(|&peer| peer != Peer::None || figure != "p50_ms");
-    peers.map(|peer| Some((peer, results.latest(&load.with(peer), figure)?))).collect()
+/// Returns the figure of each peer that runs this load.
+fn values(published: &Published, load: &Spec, figure: &str) -> Option<Vec<(Peer, f64)>> {
+    let jobs = plan::comparisons(Form::Short).concat();
+    let mut values = Vec::new();
+    for peer in PEERS {
+        if let Some((spec, _)) = jobs.iter().find(|(spec, _)| spec.is_like(&load.with(peer))) {
+            values.push((peer, published.median(spec, figure)?));
+        }
+    }
+    Some(values)
 }
 
 fn label(left: usize, top: usize, text: &str) -> String {

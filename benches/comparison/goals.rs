@@ -58,52 +58,54 @@ impl Goals {
         self.0.extend(ours.map(|ours| Goal { load, ratio, ours, reference, bound, is_within_noise: false }));
     }
 
-    /// Compares a figure of one of walpost's producers with that of the poller.
-    fn against_poller(&mut self, results: &Results, spec: &Spec, figure: &str, bound: Bound) {
-        let poller = plan::for_relay(spec, Peer::PollingNotify);
-        let reference = results.latest(&poller, figure).filter(|_| !results.is_unstable(&poller));
-        let producer = if spec.peer == Peer::WalpostDirect { "direct" } else { "default" };
-        let ratio = format!("`{figure}`: {producer} / poller");
-        self.add(&load_label(spec), &ratio, results.latest(spec, figure), reference, bound);
+    /// Compares a figure of walpost with that of the poller or of Debezium, whichever is better.
+    fn against_best_peer(&mut self, results: &Results, spec: &Spec, figure: &str, bound: Bound) {
+        let peers = [Peer::PollingNotify, Peer::DebeziumTuned].map(|peer| plan::for_relay(spec, peer));
+        let stable = peers.iter().filter(|peer| !results.is_unstable(peer));
+        let figures = stable.filter_map(|peer| results.latest(peer, figure));
+        let best = match bound {
+            Bound::AtMost(_) => figures.min_by(f64::total_cmp),
+            Bound::AtLeast(_) => figures.max_by(f64::total_cmp),
+        };
+        let ratio = format!("`{figure}`: walpost / best peer");
+        self.add(&load_label(spec), &ratio, results.latest(spec, figure), best, bound);
     }
 }
 
-/// Returns a Markdown table of every goal that the results can decide, or nothing if there is none.
-pub fn table(results: &Results) -> String {
+/// Returns a row for every goal that the results can decide. Its first two cells identify the goal.
+pub fn rows(results: &Results) -> Vec<Vec<String>> {
     let mut goals = Goals::default();
-    for add in [latency, volume, backlog, transaction, link, visibility, business, application, baseline, memory] {
+    for add in [latency, volume, backlog, memory, transaction, link, visibility, business, application, baseline] {
         add(results, &mut goals);
     }
-    if goals.0.is_empty() {
+    goals.0.into_iter().map(Goal::row).collect()
+}
+
+/// Returns a Markdown table of these goals, or nothing if there is none.
+pub fn table(rows: &[Vec<String>]) -> String {
+    if rows.is_empty() {
         return String::new();
     }
-    let rows: Vec<Vec<String>> = goals.0.into_iter().map(Goal::row).collect();
-    markdown::table(2, &["Load", "Ratio", "Figures", "Value", "Goal", "Result"], &rows)
+    markdown::table(2, &["Load", "Ratio", "Figures", "Value", "Goal", "Result"], rows)
 }
 
 fn latency(results: &Results, goals: &mut Goals) {
     for partitions in BACKLOG_PARTITIONS {
-        let direct = plan::replicated_rate(RATES[0], partitions).with(Peer::WalpostDirect);
-        goals.against_poller(results, &direct, "p50_ms", Bound::AtMost(0.75));
+        goals.against_best_peer(results, &plan::replicated_rate(RATES[0], partitions), "p50_ms", Bound::AtMost(0.75));
     }
 }
 
 fn volume(results: &Results, goals: &mut Goals) {
     let [few, _, many] = plan::volumes();
-    for figure in ["p50_ms", "p99_ms"] {
-        goals.against_poller(results, &few, figure, Bound::AtMost(1.0));
-    }
-    for load in [few, many] {
-        for (figure, limit) in [("p50_ms", 0.6), ("p99_ms", 0.5), ("relay_cpu_us", 1.0)] {
-            goals.against_poller(results, &load.with(Peer::WalpostDirect), figure, Bound::AtMost(limit));
-        }
+    for (load, p50, p99) in [(few, 1.25, 1.0), (many, 0.8, 0.6)] {
+        goals.against_best_peer(results, &load, "p50_ms", Bound::AtMost(p50));
+        goals.against_best_peer(results, &load, "p99_ms", Bound::AtMost(p99));
     }
 }
 
 fn backlog(results: &Results, goals: &mut Goals) {
     for partitions in BACKLOG_PARTITIONS {
-        let direct = plan::replicated_backlog(u64::MAX, partitions).with(Peer::WalpostDirect);
-        goals.against_poller(results, &direct, "rate", Bound::AtLeast(2.0));
+        goals.against_best_peer(results, &plan::replicated_backlog(u64::MAX, partitions), "rate", Bound::AtLeast(2.0));
     }
 }
 
@@ -136,13 +138,11 @@ fn visibility(results: &Results, goals: &mut Goals) {
 fn business(results: &Results, goals: &mut Goals) {
     let [every, some] = plan::EVENT_IN_EVERY.map(|every| plan::business_load(every, 0));
     for figure in ["p50_ms", "p99_ms"] {
-        goals.against_poller(results, &every, figure, Bound::AtMost(1.0));
+        goals.against_best_peer(results, &every, figure, Bound::AtMost(1.0));
     }
     let cpu_of = |peer| results.latest(&some.with(peer), "relay_cpu_us");
-    for (peer, producer) in [(Peer::Walpost, "default"), (Peer::WalpostDirect, "direct")] {
-        let ratio = format!("`relay_cpu_us`: {producer} / `pg_recvlogical`");
-        goals.add(&load_label(&some), &ratio, cpu_of(peer), cpu_of(Peer::PgRecvlogical), Bound::AtMost(1.0));
-    }
+    let ratio = "`relay_cpu_us`: walpost / `pg_recvlogical`";
+    goals.add(&load_label(&some), ratio, cpu_of(Peer::Walpost), cpu_of(Peer::PgRecvlogical), Bound::AtMost(1.0));
 }
 
 fn application(results: &Results, goals: &mut Goals) {
@@ -153,7 +153,7 @@ fn application(results: &Results, goals: &mut Goals) {
 }
 
 fn baseline(results: &Results, goals: &mut Goals) {
-    for spec in with_defaults(results, Peer::Walpost) {
+    for spec in with_defaults(results) {
         let figures: &[&str] = match (Group::of(spec), spec.workload) {
             (Group::Latency, _) => &["p50_ms", "p99_ms"],
             (Group::Volume, _) if !spec.old_snapshot => &["relay_cpu_us"],
@@ -167,7 +167,7 @@ fn baseline(results: &Results, goals: &mut Goals) {
             let baseline = results.spread(&spec.with(Peer::Baseline), figure);
             goals.0.push(Goal {
                 load: if spec.replicated { load_label(spec) } else { format!("One broker, {}", spec.title()) },
-                ratio: format!("`{figure}`: default / baseline"),
+                ratio: format!("`{figure}`: walpost / baseline"),
                 ours: ours.median,
                 reference: baseline.map(|baseline| baseline.median),
                 bound: if figure == "rate" { Bound::AtLeast(1.0) } else { Bound::AtMost(1.0) },
@@ -181,18 +181,14 @@ fn baseline(results: &Results, goals: &mut Goals) {
 }
 
 fn memory(results: &Results, goals: &mut Goals) {
-    for (load, peer, replicated, limit) in [
-        ("One broker, any load", Peer::Walpost, false, 64.0),
-        ("Replicated, any load", Peer::Walpost, true, 80.0),
-        ("Replicated, any load, direct", Peer::WalpostDirect, true, 64.0),
-    ] {
-        let specs = with_defaults(results, peer).filter(|spec| spec.replicated == replicated);
+    for (load, replicated, limit) in [("Replicated, any load", true, 80.0), ("One broker, any load", false, 64.0)] {
+        let specs = with_defaults(results).filter(|spec| spec.replicated == replicated);
         let peak = specs.filter_map(|spec| Some(results.spread(spec, "peak_rss_mb")?.high)).max_by(f64::total_cmp);
         goals.add(load, &format!("peak memory / {limit} MB"), peak, Some(limit), Bound::AtMost(1.0));
     }
 }
 
-/// Returns the measurements of a peer without additional settings.
-fn with_defaults(results: &Results, peer: Peer) -> impl Iterator<Item = &Spec> {
-    results.specs().filter(move |spec| spec.peer == peer && spec.window == 1 && spec.variables.is_empty())
+/// Returns the measurements of walpost without additional settings.
+fn with_defaults(results: &Results) -> impl Iterator<Item = &Spec> {
+    results.specs().filter(|spec| spec.peer == Peer::Walpost && spec.window == 1 && spec.variables.is_empty())
 }

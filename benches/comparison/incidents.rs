@@ -15,12 +15,12 @@ use super::report;
 use super::spec::Peer;
 use kit::{JvmProfile, Kafka, repository};
 use ledger::{EVENTS_PER_SECOND, Tally};
-use scenarios::Incident;
+use scenarios::{Incident, Step};
 use stage::Stage;
 
 const BLOCK: &str = "incidents";
-const HEADER: [&str; 6] =
-    ["Incident", "Default producer", "Direct producer", "Polling relay", "Goal", "Commit and build"];
+const SWITCH_WITHIN_S: f64 = 5.0;
+const HEADER: [&str; 5] = ["Incident", "walpost", "Polling relay", "Goal", "Commit and build"];
 
 #[derive(Args)]
 pub struct IncidentArgs {
@@ -31,8 +31,7 @@ pub struct IncidentArgs {
 
 struct Outcome {
     tally: Tally,
-    /// The seconds that Kafka needed to elect new leaders, if it had to.
-    election_s: Option<f64>,
+    step: Option<Step>,
 }
 
 pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error>> {
@@ -45,10 +44,9 @@ pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error
     let mut rows = Vec::new();
     let mut misses = 0;
     for &incident in incidents {
-        let outcomes =
-            [Peer::Walpost, Peer::WalpostDirect, Peer::Polling].map(|peer| measure(&kafka, binaries, incident, peer));
-        let [default, direct, poller] = &outcomes;
-        let is_met = meets_goal(incident, default, poller) && meets_goal(incident, direct, poller);
+        let outcomes = [Peer::Walpost, Peer::Polling].map(|peer| measure(&kafka, binaries, incident, peer));
+        let [own, poller] = &outcomes;
+        let is_met = meets_goal(incident, own, poller);
         misses += usize::from(!is_met);
         let mut row = vec![incident.title().to_owned()];
         row.extend(outcomes.iter().map(cell));
@@ -74,20 +72,23 @@ fn publish(mut rows: Vec<Vec<String>>) -> Result<(), Box<dyn Error>> {
 
 fn measure(kafka: &Kafka, binaries: &Binaries, incident: Incident, peer: Peer) -> Outcome {
     let mut stage = Stage::start(kafka, binaries, incident, peer);
-    let election_s = incident.play(&mut stage);
-    let outcome = Outcome { tally: stage.finish(), election_s };
+    let step = incident.play(&mut stage);
+    let outcome = Outcome { tally: stage.finish(), step };
     eprintln!("bench: {}, {}: {} in {} events", incident.title(), peer.name(), cell(&outcome), outcome.tally.events);
     outcome
 }
 
 fn meets_goal(incident: Incident, own: &Outcome, poller: &Outcome) -> bool {
+    let step_s = own.step.as_ref().map_or(f64::INFINITY, |step| step.seconds);
     let (delay_s, duplicates) = match incident {
+        Incident::Surge if step_s > SWITCH_WITHIN_S => return false,
         Incident::ImportOn16
         | Incident::ImportOn17
         | Incident::Midnight
         | Incident::Analyze
-        | Incident::MissingTopic => (poller.tally.longest_delay_s + 2.0, 0),
-        Incident::FrozenBroker => (own.election_s.expect("an election") + 10.0, 0),
+        | Incident::MissingTopic
+        | Incident::Surge => (poller.tally.longest_delay_s + 2.0, 0),
+        Incident::FrozenBroker => (step_s + 10.0, 0),
         Incident::MistypedEvent | Incident::Replay | Incident::RollingDeploy => (3.0, 0),
         Incident::Failover => (poller.tally.longest_delay_s + 10.0, 5 * EVENTS_PER_SECOND),
     };
@@ -96,8 +97,8 @@ fn meets_goal(incident: Incident, own: &Outcome, poller: &Outcome) -> bool {
 
 fn cell(outcome: &Outcome) -> String {
     let mut text = format!("{} s", number(outcome.tally.longest_delay_s));
-    if let Some(election_s) = outcome.election_s {
-        text += &format!(" (election: {} s)", number(election_s));
+    if let Some(step) = &outcome.step {
+        text += &format!(" ({}: {} s)", step.name, number(step.seconds));
     }
     format!("{text} / {}", integer(outcome.tally.duplicates))
 }

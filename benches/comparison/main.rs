@@ -25,6 +25,7 @@ mod markdown;
 mod meter;
 mod plan;
 mod pruning;
+mod published;
 mod relay;
 mod report;
 mod results;
@@ -88,7 +89,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         Some(Task::Scheduled) => return scheduled::run(&runner.binaries),
         Some(Task::Ring(args)) => return ring::run(&runner.binaries, &args),
         Some(Task::Goals) => {
-            print!("{}", goals::table(&Results::open(&path)));
+            print!("{}", goals::table(&goals::rows(&Results::open(&path))));
             return Ok(());
         }
         Some(Task::Cluster) => {
@@ -120,7 +121,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
         results.remove(|measured| specs().any(|spec| spec == measured));
     }
     let failures = runner.run(&comparisons, &mut results);
-    print!("{}", goals::table(&results));
+    print!("{}", goals::table(&goals::rows(&results)));
     match failures {
         0 => Ok(()),
         _ => Err(format!("{failures} measurements failed, as reported above; repeat the command to retry them").into()),

@@ -15,21 +15,13 @@ pub const LINK_COMMITS: [u64; 2] = [1, 1000];
 
 /// The transactions per event in the two loads of the group `Business`.
 pub const EVENT_IN_EVERY: [u64; 2] = [1, 20];
-pub const BUSINESS_PEERS: [Peer; 7] = [
-    Peer::None,
-    Peer::Walpost,
-    Peer::WalpostDirect,
-    Peer::Polling,
-    Peer::PollingNotify,
-    Peer::DebeziumTuned,
-    Peer::PgRecvlogical,
-];
+pub const BUSINESS_PEERS: [Peer; 6] =
+    [Peer::None, Peer::Walpost, Peer::Polling, Peer::PollingNotify, Peer::DebeziumTuned, Peer::PgRecvlogical];
 
-pub const APPLICATION_PEERS: [Peer; 5] =
-    [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::Polling, Peer::None];
+pub const APPLICATION_PEERS: [Peer; 4] = [Peer::Walpost, Peer::PollingNotify, Peer::Polling, Peer::None];
 
 /// The relays of the published tables.
-pub const RELAYS: [Peer; 4] = [Peer::Walpost, Peer::WalpostDirect, Peer::PollingNotify, Peer::DebeziumTuned];
+pub const RELAYS: [Peer; 3] = [Peer::Walpost, Peer::PollingNotify, Peer::DebeziumTuned];
 
 const WAIT_UNTIL_VISIBLE: &str = "WALPOST_POSTGRES_WAIT_UNTIL_VISIBLE";
 
@@ -137,7 +129,7 @@ fn replicated(form: Form) -> Vec<Vec<Spec>> {
             comparisons.push(specs);
         }
         if BACKLOG_PARTITIONS.contains(&partitions) {
-            comparisons.push(all_relays(&replicated_backlog(if is_short { 250_000 } else { 500_000 }, partitions)));
+            comparisons.push(all_relays(&replicated_backlog(if is_short { 500_000 } else { 1_000_000 }, partitions)));
         }
     }
     comparisons
@@ -148,7 +140,7 @@ fn all_relays(load: &Spec) -> Vec<Spec> {
     let of_peer = |peer| {
         let warm_up = match peer {
             _ if load.workload == Workload::Drain => 0,
-            // The pool of producers has to grow, and a new connector makes the JVM compile some code again.
+            // walpost has to choose its producer, and a new connector makes the JVM compile some code again.
             Peer::Walpost | Peer::Baseline | Peer::DebeziumTuned => 8,
             _ => 3,
         };

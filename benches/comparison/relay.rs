@@ -77,7 +77,7 @@ impl Relay {
         let (peer, started_s) = (spec.peer, now_s());
         let printed = Arc::default();
         let program = match peer {
-            Peer::Walpost | Peer::WalpostDirect | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline => {
+            Peer::Walpost | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline => {
                 Program::Walpost(run(servers, spec, slot))
             }
             Peer::PgRecvlogical | Peer::PgRecvlogicalStreaming => {
@@ -212,7 +212,6 @@ fn run(servers: &Servers, spec: &Spec, slot: &str) -> Walpost {
     let mut run = servers.walpost("run", slot).env("WALPOST_DATABASE_URL", servers.peer_url(spec));
     match spec.peer {
         Peer::Baseline => run = run.installed_at(servers.binaries.baseline.as_ref().expect("a baseline binary")),
-        Peer::WalpostDirect => run = run.env("WALPOST_KAFKA_PRODUCER", "direct"),
         Peer::WalpostProtocol1 => run = run.env("WALPOST_POSTGRES_STREAMING", "false"),
         _ => {}
     }

@@ -1,15 +1,13 @@
 //! Publishes the results in the repository: all figures, the goals, the chart, and the tables of the manual.
 
-use std::collections::BTreeSet;
 use std::error::Error;
-use std::fmt::Write;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use super::meter::processor;
-use super::plan::Group;
-use super::results::{Results, Spread};
+use super::published::Published;
+use super::results::Results;
 use super::{chart, goals, markdown, tables};
 use kit::{MAJOR, postgres_bindir, repository};
 
@@ -19,10 +17,9 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
     if results.all.is_empty() {
         return Err("there are no results to report; run the plan first, or pass --results".into());
     }
-    let folder = repository().join("docs/development");
-    update_csv(results, &folder.join("results.csv"))?;
-    update_block(RESULTS_PAGE, "versions", &versions(results))?;
-    update_block(RESULTS_PAGE, "goals", &goals::table(results))?;
+    let published = Published::update(results)?;
+    update_block(RESULTS_PAGE, "versions", &versions(&published))?;
+    update_goals(results)?;
     for (page, name, render) in tables::BLOCKS {
         let Some(content) = render(results) else {
             eprintln!("bench: {page}: the table `{name}` is unchanged, because the results lack some of its figures");
@@ -30,10 +27,10 @@ pub fn write(results: &Results) -> Result<(), Box<dyn Error>> {
         };
         update_block(page, name, &content)?;
     }
-    if let Some(chart) = chart::business(results) {
+    if let Some(chart) = chart::draw(&published) {
         fs::write(repository().join("docs/comparison.svg"), chart)?;
     }
-    eprintln!("bench: {} results were written to {}", results.all.len(), folder.display());
+    eprintln!("bench: {} results were written to {}", results.all.len(), Published::path().display());
     Ok(())
 }
 
@@ -49,22 +46,18 @@ fn update_block(page: &str, name: &str, content: &str) -> Result<(), Box<dyn Err
     Ok(fs::write(path, text.ok_or_else(|| format!("{page} lacks the block `<!-- bench: {name} -->`"))?)?)
 }
 
-/// Writes one line for each figure of each measurement. Experiments with additional variables are not published.
-fn update_csv(results: &Results, path: &Path) -> Result<(), Box<dyn Error>> {
-    let mut text = "measurement,peer,figure,runs,median,lowest,highest,commit\n".to_owned();
-    for spec in results.specs().filter(|spec| spec.variables.is_empty() || Group::of(spec) == Group::Visibility) {
-        let key = format!("{},{},", spec.title(), spec.peer.name());
-        let last = results.all.iter().rfind(|outcome| outcome.spec == *spec).expect("a run of the measurement");
-        for figure in last.figures.keys() {
-            let Spread { median, low, high, runs } = results.spread(spec, figure).expect("a measured figure");
-            writeln!(text, "{key}{figure},{runs},{median:.2},{low:.2},{high:.2},{}", last.revision)?;
-        }
-    }
-    Ok(fs::write(path, text)?)
+/// Replaces the goals that the results decide, and keeps the others.
+fn update_goals(results: &Results) -> Result<(), Box<dyn Error>> {
+    let mut rows = goals::rows(results);
+    let page = fs::read_to_string(repository().join(RESULTS_PAGE))?;
+    let mut others = markdown::rows_of_block(&page, "goals").unwrap_or_default();
+    others.retain(|other| rows.iter().all(|row| row[..2] != other[..2]));
+    rows.extend(others);
+    update_block(RESULTS_PAGE, "goals", &goals::table(&rows))
 }
 
-fn versions(results: &Results) -> String {
-    let commits = BTreeSet::from_iter(results.all.iter().map(|outcome| outcome.revision.as_str()));
+fn versions(published: &Published) -> String {
+    let commits: Vec<&str> = published.commits().into_iter().collect();
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let memory_kib = meminfo.split_whitespace().nth(1).and_then(|kib| kib.parse::<f64>().ok()).unwrap_or(0.0);
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -79,7 +72,7 @@ fn versions(results: &Results) -> String {
         version.map_or("unknown".to_owned(), |(version, _)| version.to_owned())
     };
     let rows = [
-        ("walpost", format!("commit {}", Vec::from_iter(commits).join(" and "))),
+        ("walpost", format!("commit {}", commits.join(" and "))),
         ("Machine", format!("{}, {:.0} GiB, Linux {}", processor(), memory_kib / 1024.0 / 1024.0, kernel.trim())),
         ("Postgres", version(&postgres_bindir(MAJOR).join("postgres"))),
         ("Kafka", format!("{}, with a heap of 1 GiB for each broker", pom("kafka", "scripts/kafka/pom.xml"))),

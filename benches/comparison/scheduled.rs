@@ -127,7 +127,7 @@ fn burst(sql: &Sql, kafka: &Kafka, writer: Writer) -> Vec<Figure> {
     assert!(now_s() < due_s, "inserting the rows of the burst took more than {BURST_NOTICE_S} s");
     wait_records(kafka, BURST, BURST_ROWS);
     writer.stop();
-    let tally = ledger::check(sql, kafka, &TOPICS, due_s);
+    let tally = ledger::check(sql, kafka, &TOPICS, 1, due_s);
     let last_s = percentile(&mut delays_s(kafka, BURST, due_s), 1.0);
     vec![
         Figure::new("Burst: longest delay of an ordinary event, s", tally.longest_delay_s, Goal::Below(1.0)),

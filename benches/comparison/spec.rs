@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 #[serde(rename_all = "kebab-case")]
 pub enum Peer {
     Walpost,
-    /// walpost with the direct producer.
-    WalpostDirect,
     /// walpost without the streaming of transactions that are in progress.
     #[serde(rename = "walpost-protocol-1")]
     #[value(name = "walpost-protocol-1")]
@@ -48,10 +46,7 @@ impl Peer {
     }
 
     pub fn is_walpost(self) -> bool {
-        matches!(
-            self,
-            Peer::Walpost | Peer::WalpostDirect | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline
-        )
+        matches!(self, Peer::Walpost | Peer::WalpostProtocol1 | Peer::WalpostAdopted | Peer::Baseline)
     }
 
     pub fn is_debezium(self) -> bool {

@@ -32,6 +32,7 @@ const P50: Figure = ("p50_ms", "p50, ms");
 const P99: Figure = ("p99_ms", "p99, ms");
 const COMMIT_P99: Figure = ("commit_p99_ms", "p99 of the commit alone, ms");
 const RATE: Figure = ("rate", "Rows per second");
+const STEADY_RATE: Figure = ("rate_second_half", "The same in the second half");
 const WAL: Figure = ("wal_bytes", "WAL per event, bytes");
 const POSTGRES_CPU: Figure = ("postgres_cpu_us", "CPU of Postgres per event, µs");
 const COSTS: [Figure; 3] = [
@@ -45,7 +46,6 @@ const NOT_MEASURED: &str = "not measured";
 pub fn heading(peer: Peer) -> &'static str {
     match peer {
         Peer::Walpost | Peer::WalpostAdopted => "walpost",
-        Peer::WalpostDirect => "walpost, `direct`",
         Peer::WalpostProtocol1 => "walpost without streaming",
         Peer::Baseline => "Previous release",
         Peer::Walsender => "walsender alone",
@@ -163,7 +163,7 @@ fn volume(results: &Results) -> Option<String> {
 
 fn backlog(results: &Results) -> Option<String> {
     let loads = measured(results, replicated_backlogs())?;
-    let table = by_peer(results, &RELAYS, loads.iter().map(|&load| (load, &[RATE][..])))?;
+    let table = by_peer(results, &RELAYS, loads.iter().map(|&load| (load, &[RATE, STEADY_RATE][..])))?;
     let conditions =
         format!("The backlog has {} rows, with {} per commit.", integer(loads[0].rows), loads[0].per_commit);
     Some(with_caption(&table, &conditions))

@@ -73,8 +73,8 @@ pub struct RepeatedKey {
 }
 
 /// Waits until every row of the table is in one of the topics, and panics if the events of a key are out of order. The
-/// delay concerns the events of the first topic that were written after `since_s`.
-pub fn check(sql: &Sql, kafka: &Kafka, topics: &[&str], since_s: f64) -> Tally {
+/// delay concerns the events of the first `timed` topics that were written after `since_s`.
+pub fn check(sql: &Sql, kafka: &Kafka, topics: &[&str], timed: usize, since_s: f64) -> Tally {
     let owed: Vec<String> =
         sql.rows("select message_id from outbox_messages").into_iter().flatten().flatten().collect();
     kit::wait_count(seconds(300), "records", owed.len() as u64, || kafka.count(topics));
@@ -98,7 +98,7 @@ pub fn check(sql: &Sql, kafka: &Kafka, topics: &[&str], since_s: f64) -> Tally {
                 repeated.ends_with_old_event = false;
             }
             let written_s = payload["at"].as_f64().expect("a time");
-            if record.topic == topics[0] && written_s >= since_s {
+            if topics[..timed].contains(&record.topic.as_str()) && written_s >= since_s {
                 tally.longest_delay_s = tally.longest_delay_s.max(record.timestamp as f64 / 1000.0 - written_s);
             }
             let previous = last_numbers.insert((record.topic, key), number);

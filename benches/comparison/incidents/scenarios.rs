@@ -21,6 +21,13 @@ pub enum Incident {
     RollingDeploy,
     Failover,
     FrozenBroker,
+    Surge,
+}
+
+/// A step within an incident whose duration is reported.
+pub struct Step {
+    pub name: &'static str,
+    pub seconds: f64,
 }
 
 impl Incident {
@@ -36,6 +43,7 @@ impl Incident {
             Incident::RollingDeploy => "A rolling deploy of two relays",
             Incident::Failover => "A failover beside a job of one minute",
             Incident::FrozenBroker => "A broker freezes",
+            Incident::Surge => "A surge to 5,000 events per second on 240 more partitions",
         }
     }
 
@@ -48,8 +56,7 @@ impl Incident {
         self == Incident::Midnight
     }
 
-    /// Returns the seconds that Kafka needed to elect new leaders, if it had to.
-    pub fn play(self, stage: &mut Stage<'_>) -> Option<f64> {
+    pub fn play(self, stage: &mut Stage<'_>) -> Option<Step> {
         match self {
             Incident::ImportOn16 | Incident::ImportOn17 => import(&stage.sql()),
             Incident::Midnight => midnight(stage),
@@ -59,7 +66,8 @@ impl Incident {
             Incident::Replay => replay(stage),
             Incident::RollingDeploy => rolling_deploy(stage),
             Incident::Failover => failover(stage),
-            Incident::FrozenBroker => return Some(freeze_broker(stage)),
+            Incident::FrozenBroker => return Some(Step { name: "election", seconds: freeze_broker(stage) }),
+            Incident::Surge => return surge(stage),
         }
         None
     }
@@ -160,6 +168,28 @@ fn failover(stage: &mut Stage<'_>) {
     let standby = stage.standby.as_ref().expect("a standby");
     assert!(standby.sql("postgres").is_true("select pg_promote(true, 60)"));
     pass(seconds(10));
+}
+
+/// Adds 4,000 events per second for 20 seconds, and returns the time until walpost has switched its producer.
+fn surge(stage: &mut Stage<'_>) -> Option<Step> {
+    const COMMITS_PER_SECOND: u64 = 200;
+    const EVENTS_PER_COMMIT: u64 = 20;
+    let types: Vec<String> = (0..20).map(|number| format!("{}-{number}", stage.aggregate_type)).collect();
+    for aggregate_type in &types {
+        stage.create_topic(aggregate_type);
+    }
+    stage.timed_topics = stage.topics.len();
+    let (sql, began) = (stage.sql(), Instant::now());
+    let mut switch = None;
+    for (commit, aggregate_type) in (0..20 * COMMITS_PER_SECOND).zip(types.iter().cycle()) {
+        pace(began + Duration::from_millis(commit * 1_000 / COMMITS_PER_SECOND));
+        sql.execute(&insert(aggregate_type, "n % 997", commit * EVENTS_PER_COMMIT, EVENTS_PER_COMMIT));
+        let is_time_to_look = switch.is_none() && commit % 20 == 0;
+        if is_time_to_look && stage.has_direct_producer() {
+            switch = Some(Step { name: "switch", seconds: began.elapsed().as_secs_f64() });
+        }
+    }
+    switch
 }
 
 fn freeze_broker(stage: &Stage<'_>) -> f64 {

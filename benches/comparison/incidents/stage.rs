@@ -43,6 +43,8 @@ pub struct Stage<'a> {
     pub aggregate_type: String,
     /// The first is the topic of the steady load.
     pub topics: Vec<String>,
+    /// The number of topics, from the first on, whose events count for the delay.
+    pub timed_topics: usize,
     /// The key whose duplicates are intended.
     pub replayed_key: Option<&'static str>,
     writer: Option<Writer>,
@@ -71,6 +73,7 @@ impl<'a> Stage<'a> {
             url: url.clone(),
             aggregate_type: aggregate_type.clone(),
             topics: Vec::new(),
+            timed_topics: 1,
             replayed_key: None,
             writer: None,
             began_s: 0.0,
@@ -89,9 +92,14 @@ impl<'a> Stage<'a> {
     }
 
     pub fn walpost(&self, arguments: &str) -> WalpostCommand {
-        let producer = if self.peer == Peer::WalpostDirect { "direct" } else { "librdkafka" };
         let command = walpost(arguments).installed_at(&self.binaries.walpost).kafka(self.kafka);
-        command.env("WALPOST_DATABASE_URL", &self.url).env("WALPOST_KAFKA_PRODUCER", producer)
+        command.env("WALPOST_DATABASE_URL", &self.url)
+    }
+
+    /// Whether a relay of walpost publishes with the direct producer.
+    pub fn has_direct_producer(&self) -> bool {
+        let Some(Replica::Walpost(relay)) = self.replicas.first() else { return false };
+        relay.status()["producers"]["direct"] == true
     }
 
     pub fn create_topic(&mut self, aggregate_type: &str) {
@@ -150,7 +158,7 @@ impl<'a> Stage<'a> {
         pace(Instant::now() + seconds(AFTERMATH_S));
         self.writer.take().expect("a writer").stop();
         let topics: Vec<&str> = self.topics.iter().map(String::as_str).collect();
-        let mut tally = ledger::check(&self.sql(), self.kafka, &topics, self.began_s);
+        let mut tally = ledger::check(&self.sql(), self.kafka, &topics, self.timed_topics, self.began_s);
         if let Some(key) = self.replayed_key {
             let replayed = tally.repeated_keys.remove(key.as_bytes()).expect("replayed records");
             assert!(!replayed.ends_with_old_event, "the replayed key ends with an old event");
