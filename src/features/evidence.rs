@@ -48,7 +48,11 @@ pub(crate) struct HorizonScope {
     pub first_id: Option<(String, i64)>,
 }
 
+const NO_INTERVAL: &str = "`walpost setup` has not recorded where walpost's rows begin";
+
 impl HorizonScope {
+    const BEFORE_SETUP: HorizonScope = HorizonScope { condition: None, not_plain: Some(NO_INTERVAL), first_id: None };
+
     /// Determines the scope. `filter` is the row filter of any of the outbox's publications, which differ only in their
     /// shard.
     pub(crate) async fn read(
@@ -69,7 +73,7 @@ impl HorizonScope {
         }
         let no_integer_id = interval::integer_id(facts, mapping).is_none().then_some("the table has no integer id");
         let Some(Interval { contains, first_id }) = interval::read(client, table, facts, mapping).await? else {
-            return none(no_integer_id.unwrap_or("`walpost setup` has not recorded where walpost's rows begin"));
+            return none(no_integer_id.unwrap_or(NO_INTERVAL));
         };
         let (place, other_rows) = if facts.kind == RelationKind::Partitioned {
             let attached = interval::attached_partitions(outbox_name, oid);

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use super::earlier_rows::{self, RowHashExpression};
 use crate::config::{Settings, Table};
 use crate::database::catalog::{ColumnFacts, TableFacts};
-use crate::database::encoding;
 use crate::database::encoding::tables::{LISTED, UNLISTED};
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
@@ -56,7 +55,7 @@ async fn stored(client: &Client, outbox_name: &str, table_oid: u32) -> Result<Op
     query::read(client, WHAT).first(&of_table(statement!(interval, read), outbox_name, table_oid, &[]), &[]).await
 }
 
-/// Returns the table's interval, or `None` if the horizon covers none of its rows.
+/// Returns the table's interval, or `None` if the horizon covers none of its rows. The schema must be set up.
 pub(crate) async fn read(
     client: &Client,
     table: &Table,
@@ -64,9 +63,6 @@ pub(crate) async fn read(
     mapping: &Mapping,
 ) -> Result<Option<Interval>, QueryError> {
     let outbox_name = table.postgres.outbox_name();
-    if !encoding::is_set_up(client).await? {
-        return Ok(None);
-    }
     let Some((first, number)) = stored(client, outbox_name, facts.oid).await? else { return Ok(None) };
     let column = match number {
         Some(number) => facts.columns.iter().find(|column| i32::from(column.number) == number).filter(is_integer),

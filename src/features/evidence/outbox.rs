@@ -2,8 +2,9 @@
 
 use crate::config::{Outbox, Settings, Table, TableState};
 use crate::database::catalog::{self, PublicationFacts, TableFacts, columns};
+use crate::database::encoding;
 use crate::database::rows::scans;
-use crate::database::state::shard_layout::{self, ShardState};
+use crate::database::state::shard_layout::{self, ShardLayout, ShardState};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::{HorizonScope, HorizonUnavailable, InspectedOutbox, SlotPublication};
 use crate::names::TablePattern;
@@ -32,15 +33,40 @@ pub(crate) fn require_id_header(settings: &Settings) -> Fallible {
 /// Returns the table with its mapping, its publications and its kinds of evidence. The stored definition must already
 /// be applied to `table`.
 pub(crate) async fn find(session: &SqlSession, table: &Table) -> Fallible<InspectedOutbox> {
-    inspect(session, table, find_table(session, table).await?).await
+    let facts = find_table(session, table).await?;
+    inspect(session, table, facts, &SharedFacts::read(session, table).await?).await
+}
+
+/// The facts that are the same for all tables of an outbox.
+pub(crate) struct SharedFacts {
+    is_set_up: bool,
+    layout: ShardLayout,
+    may_have_waiting_rows: bool,
+}
+
+impl SharedFacts {
+    /// Also tunes the session for the statements that use the evidence.
+    pub(crate) async fn read(session: &Client, settings: &Settings) -> Fallible<SharedFacts> {
+        scans::tune_session(session).await?;
+        Ok(SharedFacts {
+            is_set_up: encoding::is_set_up(session).await?,
+            layout: shard_layout::read(session, settings.postgres.outbox_name()).await?,
+            // This does not depend on the due column, because the settings may have had one earlier.
+            may_have_waiting_rows: waiting_rows::exists(session).await?,
+        })
+    }
 }
 
 /// Does the same as [`find`] for a table that has already been found, whatever its name is now.
-pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: TableFacts) -> Fallible<InspectedOutbox> {
-    scans::tune_session(session).await?;
+pub(crate) async fn inspect(
+    session: &SqlSession,
+    table: &Table,
+    table_facts: TableFacts,
+    shared: &SharedFacts,
+) -> Fallible<InspectedOutbox> {
     let slot = table.postgres.outbox_name();
     let mapping = columns::mapping(table, &table_facts)?;
-    let layout = shard_layout::read(session, slot).await?;
+    let layout = &shared.layout;
     let mut shards: Vec<Outbox> = layout.in_state(ShardState::Open).map(|shard| shard.outbox(&table.outbox)).collect();
     if shards.is_empty() {
         shards.push(table.outbox.clone());
@@ -65,11 +91,13 @@ pub(crate) async fn inspect(session: &SqlSession, table: &Table, table_facts: Ta
     }
     let filter =
         publications.iter().find_map(|publication| publication.facts.as_ref().and_then(PublicationFacts::row_filter));
-    let scope = HorizonScope::read(session, table, &table_facts, &mapping, filter).await?;
-    // This does not depend on the due column, because the settings may have had one earlier.
-    let may_have_waiting_rows = waiting_rows::exists(session).await?;
+    let scope = if shared.is_set_up {
+        HorizonScope::read(session, table, &table_facts, &mapping, filter).await?
+    } else {
+        HorizonScope::BEFORE_SETUP
+    };
     Ok(InspectedOutbox {
-        may_have_waiting_rows,
+        may_have_waiting_rows: shared.may_have_waiting_rows,
         name: slot.to_owned(),
         identity: columns::identity(table, &table_facts),
         earlier_message_ids: table.own.columns.stored.message_ids.clone(),

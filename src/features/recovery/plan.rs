@@ -21,6 +21,7 @@ use crate::database::state::table_list::{self, Moment, Watches};
 use crate::database::state::{owner, pre_slot_rows, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::evidence::outbox::SharedFacts;
 use crate::features::joining;
 
 mod rules;
@@ -277,6 +278,7 @@ impl Recovery<'_> {
         situation: &SlotSituation<'_>,
     ) -> Fallible<Vec<TableRowSelection>> {
         let joined = JoinRecord::read_all(&self.control, outbox).await?;
+        let shared = SharedFacts::read(&self.control, outbox).await?;
         let is_late_backfill = situation.is_late_backfill;
         let is_first_backfill = self.kind.is_backfill() && situation.is_unused;
         let undecided = if is_late_backfill || is_first_backfill {
@@ -305,8 +307,9 @@ impl Recovery<'_> {
             };
             match traits.handling(situation, self.kind) {
                 TableHandling::Read => {
-                    let rows =
-                        self.table_rows(inspected, &plan.database, range, occasion, joined.get(&facts.oid)).await;
+                    let rows = self
+                        .table_rows(inspected, &plan.database, range, occasion, joined.get(&facts.oid), &shared)
+                        .await;
                     tables.extend(self.tolerate(table, facts, rows)?);
                 }
                 TableHandling::Skip => {}

@@ -22,6 +22,7 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::inserted_by::{ColumnHistory, TrustedColumn};
 use crate::features::evidence::last_row::LastRowWatch;
+use crate::features::evidence::outbox::SharedFacts;
 use crate::features::evidence::unsent::UnsentKind;
 use crate::features::evidence::{InspectedOutbox, outbox};
 use crate::features::recovery::new_tables::{self, NewTable};
@@ -180,6 +181,7 @@ impl Recovery<'_> {
         range: RowRange,
         occasion: Occasion<'_>,
         joined: Option<&JoinRecord>,
+        shared: &SharedFacts,
     ) -> Fallible<TableRowSelection> {
         let InspectedTable { table, facts, .. } = inspected;
         let (client, kind) = (&self.control, self.kind);
@@ -187,7 +189,7 @@ impl Recovery<'_> {
         let columns = selection::columns(client, facts.oid).await?;
         let relation = Arc::new(relation(inspected, &columns, database.version));
         let row_filter = inspected.row_filter().map(shards::reopened);
-        let outbox = outbox::inspect(client, table, facts.clone()).await?;
+        let outbox = outbox::inspect(client, table, facts.clone(), shared).await?;
         let source = TableToRead {
             client,
             kind,

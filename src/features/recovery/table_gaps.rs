@@ -21,6 +21,7 @@ use crate::database::state::interval;
 use crate::database::state::table_list::{self, RowRange};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::last_row::LastRowWatch;
+use crate::features::evidence::outbox::SharedFacts;
 use crate::features::joining;
 use crate::features::republish::table_publisher::{RowCounts, TablePublisher};
 use crate::message::router::TableReadingCommand;
@@ -63,6 +64,7 @@ impl Recovery<'_> {
         let joined = JoinRecord::read_all(&self.control, self.outbox).await?;
         let mut publisher = TablePublisher::new(TableReadingCommand::Recover);
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
+        let shared = SharedFacts::read(&self.control, self.outbox).await?;
         for gap in self.gaps().await? {
             let oid = gap.details.table_oid;
             let listed = self.outbox.tables_where(|table| table.oid_or(database.recorded.oid) == oid);
@@ -70,7 +72,8 @@ impl Recovery<'_> {
                 continue;
             };
             let range = if self.kind.reads_all_rows() { RowRange::All } else { gap.details.range() };
-            let rows = self.table_rows(&table, &database, range, Occasion::Gap(&gap), joined.get(&oid)).await?;
+            let rows =
+                self.table_rows(&table, &database, range, Occasion::Gap(&gap), joined.get(&oid), &shared).await?;
             rows.begin(&mut reader, true).await?;
             let mut source = rows.open(&mut publisher, &mut reader, None).await?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
@@ -158,7 +161,8 @@ impl Recovery<'_> {
                 rows.widened(&self.control, &inspected.table, &inspected.facts, &mapping).await?
             }
         };
-        let rows = self.table_rows(inspected, database, range, Occasion::Gap(gap), joined).await?;
+        let shared = SharedFacts::read(&self.control, self.outbox).await?;
+        let rows = self.table_rows(inspected, database, range, Occasion::Gap(gap), joined, &shared).await?;
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
         rows.check(&mut reader, true).await?;
         self.require_no_history(&rows).await?;
