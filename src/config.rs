@@ -356,7 +356,7 @@ pub struct WindowLimits {
 /// The section `[feedback]`, which controls the status updates to Postgres.
 #[derive(Clone, Copy, Debug)]
 pub struct Feedback {
-    /// The interval at which the position is confirmed to Postgres.
+    /// The interval at which the confirmed position is sent to Postgres again. Only a checkpoint advances it.
     pub interval: Duration,
 }
 

@@ -228,7 +228,7 @@ impl AckTracker {
         ticket.0 <= self.oldest
     }
 
-    /// Returns the highest LSN that may be confirmed. It never decreases.
+    /// Returns the LSN before which every row is settled. It never decreases. `Publisher::confirmable` can be lower.
     pub fn watermark(&self) -> Lsn {
         self.watermark
     }

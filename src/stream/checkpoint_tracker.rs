@@ -15,7 +15,8 @@ const IDLE_CHECKPOINT_BYTES: u64 = 1 << 20;
 /// The time after which a pending checkpoint is overdue.
 const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
 /// The amount of WAL that an overdue checkpoint may retain, which is the default of `max_wal_size`. Beyond it, positions
-/// are confirmed without a checkpoint. That protects the server's disk, but a restart then finds a gap.
+/// are confirmed without a checkpoint. That protects the server's disk, but a restart then finds a gap. The limit is
+/// lower if the slot would otherwise use up more than half of its `safe_wal_size`.
 const RETAINED_BYTES_MAX: u64 = 1 << 30;
 /// The number of checkpoints that follow settled rows. The first covers the rows, and two more move the horizon past
 /// them.

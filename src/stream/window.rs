@@ -1,5 +1,6 @@
 //! The rows that have been read and are not settled yet. Each has a ticket, under which the tracker knows its position,
-//! the sink its record, and the issuer its receipt. `Window` keeps these three in step, and decides nothing.
+//! the sink its record, and the issuer its receipt. `Window` keeps these three in step, and enforces the limits
+//! of the settings and the record gate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -356,7 +356,7 @@ impl ControlDatabase for SimulatedControl {
         self.read(sql, |_| None)
     }
 
-    async fn watch_tables(&mut self, sql: &SqlConnection) -> Answer<()> {
+    async fn poll_watches(&mut self, sql: &SqlConnection) -> Answer<()> {
         self.read(sql, |_| ())
     }
 }

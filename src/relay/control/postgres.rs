@@ -246,7 +246,7 @@ impl ControlDatabase for PostgresControl {
         Ok(within(self.shutdown.poll(session, &self.connector)).await?)
     }
 
-    async fn watch_tables(&mut self, session: &SqlSession) -> Answer<()> {
+    async fn poll_watches(&mut self, session: &SqlSession) -> Answer<()> {
         let ControlContext { scheduler, list, outbox, recorded_table, .. } = &mut self.context;
         if let Some(scheduler) = scheduler {
             let outbox = list.as_ref().map_or(&**outbox, ListWatch::outbox);

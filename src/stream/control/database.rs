@@ -142,6 +142,6 @@ pub trait ControlDatabase {
     async fn write_status(&mut self, connection: &Self::Connection) -> Answer<()>;
     /// Returns the server's message if it refuses new connections because of a shutdown.
     async fn shutdown_refusal(&mut self, connection: &Self::Connection) -> Answer<Option<String>>;
-    /// Looks for other relays and for changes of the tables that the stream does not show.
-    async fn watch_tables(&mut self, connection: &Self::Connection) -> Answer<()>;
+    /// Polls the features that work beside the session, such as the watch for changes that the stream does not show.
+    async fn poll_watches(&mut self, connection: &Self::Connection) -> Answer<()>;
 }

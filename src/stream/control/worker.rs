@@ -411,7 +411,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
         if let Some(refusal) = self.database.shutdown_refusal(connection).await? {
             self.emit(Event::ServerStopping(refusal));
         }
-        Ok(self.database.watch_tables(connection).await?)
+        Ok(self.database.poll_watches(connection).await?)
     }
 }
 

@@ -16,7 +16,7 @@ pub enum GateDecision {
     Admitted,
     /// This record and all later ones may be sent, so the publisher drops the gate.
     Open,
-    /// The check is in progress, so the record must be offered again.
+    /// The check is in progress, so the record must be offered again. Until then, reading pauses for all topics.
     Wait,
     /// The record must not be sent, which stops the publisher.
     Refused(Diagnosis),

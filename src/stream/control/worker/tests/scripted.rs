@@ -159,8 +159,8 @@ impl ControlDatabase for &ScriptedDatabase {
         self.run("write_status")
     }
 
-    async fn watch_tables(&mut self, _: &Self::Connection) -> Answer<()> {
-        self.run("watch_tables")
+    async fn poll_watches(&mut self, _: &Self::Connection) -> Answer<()> {
+        self.run("poll_watches")
     }
 
     async fn write_checkpoint(&self, _: &Self::Connection, _: Lsn) -> Answer<CheckpointOutcome> {
