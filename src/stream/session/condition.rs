@@ -210,6 +210,10 @@ pub(crate) fn of(facts: &SessionFacts<'_>) -> (State, Diagnosis) {
 fn waiting_for(topic: &BlockedTopic, facts: &SessionFacts<'_>) -> Diagnosis {
     let mut diagnosis = topic.diagnosis();
     if !topic.was_refused {
+        // The request for the topic's metadata may have failed only because a broker cannot be reached.
+        if let Some(error) = &facts.kafka_error {
+            diagnosis.reason += &format!(" (last connection error: {})", error.reason);
+        }
         return diagnosis;
     }
     let is_stuck = facts.oldest.as_ref().is_some_and(|oldest| oldest.lasts >= STALLED_AFTER);
@@ -384,6 +388,20 @@ mod tests {
             refused_since: Some(since),
             was_refused: true,
         })
+    }
+
+    #[test]
+    fn a_topic_that_could_not_be_looked_up_is_reported_with_the_connection_error() {
+        for was_refused in [false, true] {
+            let topic = missing_topic(Duration::from_secs(5)).map(|topic| BlockedTopic { was_refused, ..topic });
+            let facts = SessionFacts {
+                rows_wait: true,
+                waiting: topic.map(SinkWaitReason::Topic),
+                kafka_error: Some(Diagnosis::new("kafka-1:9092: Connection refused", "")),
+                ..calm()
+            };
+            assert_eq!(of(&facts).1.reason.contains("kafka-1:9092"), !was_refused);
+        }
     }
 
     #[test]
