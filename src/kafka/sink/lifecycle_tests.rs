@@ -123,6 +123,13 @@ struct Fixture {
     delivered: usize,
 }
 
+/// Returns settings under which the sink keeps librdkafka, even in a large backlog.
+fn without_switch() -> Settings {
+    let mut settings = Settings::default();
+    settings.kafka.producer = ProducerKind::Librdkafka;
+    settings
+}
+
 impl Fixture {
     fn new() -> Fixture {
         Fixture::with(Settings::default())
@@ -243,9 +250,7 @@ async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger
 
 #[tokio::test(start_paused = true)]
 async fn a_backlog_gets_large_batches_and_its_own_producers_until_it_ends() {
-    let mut settings = Settings::default();
-    settings.kafka.producer = ProducerKind::Librdkafka;
-    let mut fixture = Fixture::with(settings);
+    let mut fixture = Fixture::with(without_switch());
     for (lag, role, requests) in [(60, PoolRole::Backlog, 20..=48), (0, PoolRole::Additional, 1_000..=1_200)] {
         fixture.sink.set_lag(Duration::from_secs(lag));
         fixture.run(9, 120, 100).await;
@@ -261,7 +266,7 @@ async fn a_backlog_gets_large_batches_and_its_own_producers_until_it_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn working_producers_are_not_replaced_while_new_ones_cannot_connect() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::with(without_switch());
     fixture.sink.set_lag(Duration::from_secs(60));
     fixture.run(9, 120, 100).await;
     assert_eq!(fixture.producers_with(PoolRole::Backlog), 7);
@@ -272,9 +277,9 @@ async fn working_producers_are_not_replaced_while_new_ones_cannot_connect() {
 
 #[tokio::test(start_paused = true)]
 async fn the_users_linger_replaces_the_producers_of_a_backlog() {
-    let mut settings = Settings::default();
+    let mut settings = without_switch();
     settings.kafka.properties.insert("linger.ms".into(), Secret::new("0"));
-    for (settings, is_tuned) in [(Settings::default(), true), (settings, false)] {
+    for (settings, is_tuned) in [(without_switch(), true), (settings, false)] {
         let mut fixture = Fixture::with(settings);
         fixture.sink.set_lag(Duration::from_secs(60));
         fixture.run(4, 200, 100).await;
@@ -284,8 +289,7 @@ async fn the_users_linger_replaces_the_producers_of_a_backlog() {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_producer_looks_for_new_leaders_and_gets_more_time_until_it_delivers() {
-    let mut settings = Settings::default();
-    settings.kafka.producer = ProducerKind::Librdkafka;
+    let mut settings = without_switch();
     settings.kafka.max_producers = 2;
     let mut fixture = Fixture::with(settings);
     fixture.run(5, 4, 1).await;
