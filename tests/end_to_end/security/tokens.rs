@@ -113,10 +113,13 @@ fn a_denial_on_a_connection_with_an_old_token_is_not_believed_slow() {
     let run = outbox.fixture.walpost("run").env("WALPOST_BROKERS", kafka.secure_bootstrap());
     let run =
         run.env_path("WALPOST_KAFKA_SSL_CA_LOCATION", &authority.path).env_path("WALPOST_KAFKA_TOKEN_FILE", &token);
-    let relay = run.env("WALPOST_ON_ROUTE_ERROR", "stop").spawn();
+    let relay = run.env("WALPOST_ON_ROUTE_ERROR", "stop").env("WALPOST_LOG_LEVEL", "walpost=debug").spawn();
     outbox.insert([1]);
     outbox.wait_arrived(&[1]);
+    let tokens_read = || relay.log().matches("obtained a new token").count();
+    let before = tokens_read();
     issue("new");
+    wait_for(seconds(30), "the relay to read the new token", || tokens_read() > before);
     kafka.revoke("old", &outbox.topic);
     outbox.insert([2]);
     outbox.wait_arrived(&[1, 2]);
