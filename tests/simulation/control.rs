@@ -50,6 +50,8 @@ pub struct SimulatedControl {
     pub receipts: ReceiptQueue,
     /// Whether the note for automatic recoveries has been written.
     pub has_note: bool,
+    /// A wrong count of the parked messages, which has yet to be reported.
+    pub miscount: Option<String>,
 }
 
 impl SimulatedControl {
@@ -141,7 +143,13 @@ impl SimulatedControl {
 
     /// Checks that the relay counts every parked message, because it could otherwise exceed `parked.max_rows`. No request
     /// may be pending. The slow statement of an abandoned connection can add messages at any time.
-    async fn check_parked_count(&self, sql: &SqlConnection) {
+    ///
+    /// A session that has ended discards its events while it reserves the slot, and the next one counts for itself. A
+    /// wrong count is therefore reported by the following check, which only a running session reaches.
+    async fn check_parked_count(&mut self, sql: &SqlConnection) {
+        if let Some(miscount) = self.miscount.take() {
+            self.world.lock().violated(miscount);
+        }
         let has_slow_statements = |plan: &SeedPlan| plan.has(Fault::BlockStatements) || *plan.sql_delay.end() > 100;
         if self.read(sql, |state| state.parked.is_empty() || has_slow_statements(&state.plan)).unwrap_or(true) {
             return;
@@ -149,7 +157,7 @@ impl SimulatedControl {
         // The session first handles the events that it has been sent.
         self.world.pass(Duration::from_millis(1)).await;
         let is_open = sql.is_open();
-        let mut state = self.world.lock();
+        let state = self.world.lock();
         let relay = &state.relays[self.relay as usize];
         let is_leader =
             state.postgres.checkpoint.as_ref().is_some_and(|row| row.holder == Some(self.holder.clone().into()));
@@ -157,7 +165,7 @@ impl SimulatedControl {
         let is_listening = status.state == State::Streaming && !relay.was_frozen && !state.plan.has(Fault::HangStream);
         let (counted, stored) = (status.parked.messages.unwrap_or(0), state.parked.size().messages);
         if is_open && is_leader && is_listening && counted < stored {
-            state.violated(format!("relay {} counts only {counted} of {stored} parked messages", self.relay));
+            self.miscount = Some(format!("relay {} counts only {counted} of {stored} parked messages", self.relay));
         }
     }
 

@@ -417,6 +417,7 @@ impl RelayProcess {
             epoch,
             receipts: self.receipts.queue.clone(),
             has_note: false,
+            miscount: None,
         };
         Ok(SessionStart {
             has_synchronous_standbys,
