@@ -139,7 +139,8 @@ impl ChosenRows {
     /// Returns the command's result. That is its own `failure`, that of a table, or what the selection lacks, in this
     /// order. The others are printed as warnings.
     pub(super) fn finish(self, failure: Option<Failure>) -> Fallible {
-        let remedy = "check the selection; a deleted row cannot be replayed, but `walpost find` can find its record";
+        let remedy =
+            "check the selection with `walpost find`; a row that was deleted, or is not due yet, cannot be replayed";
         let all = [failure, self.failures.finish().err(), self.missing.finish("row", remedy).err()];
         let mut failures = all.into_iter().flatten();
         let first = failures.next();
