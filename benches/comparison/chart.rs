@@ -13,13 +13,13 @@ const PEERS: [Peer; 5] = [Peer::Walpost, Peer::PollingNotify, Peer::Polling, Pee
 /// between runs than between relays.
 fn panels() -> [(Spec, &'static str, &'static str); 4] {
     let [_, _, volume] = plan::volumes();
-    let backlog = plan::replicated_backlog(0, BACKLOG_PARTITIONS[1]);
+    let backlog = plan::replicated_backlog(u64::MAX, BACKLOG_PARTITIONS[1]);
     let business = plan::business_load(EVENT_IN_EVERY[0], 0);
     [
         (volume, "p50_ms", "Median latency at 5,000 events/s, ms"),
-        (backlog, "rate", "Backlog, rows per second (more is better)"),
+        (backlog, "rate", "Backlog, rows/s (more is better)"),
         (business.clone(), "wal_bytes", "WAL per transaction, bytes"),
-        (business, "background_cpu_us", "CPU time of Postgres outside the writers, µs"),
+        (business, "background_cpu_us", "Postgres's CPU outside the writers, µs"),
     ]
 }
 

@@ -164,17 +164,15 @@ fn baseline(results: &Results, goals: &mut Goals) {
         };
         for &figure in figures {
             let Some(ours) = results.spread(spec, figure) else { continue };
-            let baseline = results.spread(&spec.with(Peer::Baseline), figure);
+            let Some(baseline) = results.spread(&spec.with(Peer::Baseline), figure) else { continue };
+            let overlap = ours.low <= baseline.high && baseline.low <= ours.high;
             goals.0.push(Goal {
                 load: if spec.replicated { load_label(spec) } else { format!("One broker, {}", spec.title()) },
                 ratio: format!("`{figure}`: walpost / baseline"),
                 ours: ours.median,
-                reference: baseline.map(|baseline| baseline.median),
+                reference: Some(baseline.median),
                 bound: if figure == "rate" { Bound::AtLeast(1.0) } else { Bound::AtMost(1.0) },
-                is_within_noise: baseline.is_some_and(|baseline| {
-                    let overlap = ours.low <= baseline.high && baseline.low <= ours.high;
-                    overlap || (ours.median / baseline.median - 1.0).abs() <= NOISE
-                }),
+                is_within_noise: overlap || (ours.median / baseline.median - 1.0).abs() <= NOISE,
             });
         }
     }
