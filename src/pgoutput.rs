@@ -86,6 +86,13 @@ impl Row {
     }
 }
 
+/// Returns whether the text of a `bigint` is the id of a transaction, of which the stream has only the low 32 bits.
+#[inline]
+pub(crate) fn is_transaction_id(text: &[u8], xid: u32) -> bool {
+    let value = str::from_utf8(text).ok().and_then(|text| text.parse::<u64>().ok());
+    value.is_some_and(|value| value % (1 << 32) == u64::from(xid))
+}
+
 /// The name, type OID and value of a column in a row that is stored as JSON.
 type StoredColumn = (String, u32, JsonColumnValue);
 

@@ -8,8 +8,8 @@
 //! through `first_rows` if it has started before its tables existed.
 //!
 //! `old_slot` first publishes the events that only a readable slot has, which `deleted_rows` finds, unless `merge` puts
-//! them among their table's rows. A table that cannot be read gets a gap from `obstacles`, which `table_gaps` closes while
-//! the relay streams.
+//! them among their table's rows. `delayed_rows` tells cancelled events from those. A table that cannot be read gets a gap
+//! from `obstacles`, which `table_gaps` closes while the relay streams.
 //!
 //! # Backfills
 //!
@@ -45,6 +45,7 @@ use crate::status::Telemetry;
 
 pub(crate) mod automatic;
 mod decision;
+mod delayed_rows;
 mod deleted_rows;
 mod rewritten_history;
 mod execute;

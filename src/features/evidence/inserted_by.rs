@@ -20,6 +20,7 @@ use crate::database::state::interval::integer_id;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
 use crate::names::{quote_ident, quote_literal};
+use crate::pgoutput::{Row, is_transaction_id};
 use crate::postgres::query::{self, Params};
 use crate::postgres::{Client, QueryError};
 use crate::sql::fill;
@@ -146,6 +147,12 @@ impl TrustedColumn {
                 _ => None,
             },
         }))
+    }
+
+    /// Returns whether a streamed row has another value in this column than the id of its transaction.
+    pub(crate) fn is_false_in(&self, row: &Row, xid: u32) -> bool {
+        let index = row.relation.columns.iter().position(|column| column.name == self.column.name);
+        index.and_then(|index| row.text(index)).is_some_and(|text| !is_transaction_id(&text, xid))
     }
 
     /// Returns the condition that distinguishes the rows that may have been inserted since the horizon from older rows

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::ControlFlow;
 
+use super::delayed_rows::DelayedRows;
 use super::merge::MergeCandidates;
 use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
@@ -144,14 +145,15 @@ impl Recovery<'_> {
         &self,
         section: &SlotSection<'_>,
         mut surviving: SurvivingRows,
+        mut delayed: DelayedRows<'_>,
         candidates: &mut MergeCandidates<'_>,
     ) -> Result<(BTreeMap<u32, Lsn>, bool), PublishError> {
         let mut slot = CopiedSlot::open_original(&self.connector, section).await?;
         let mut found = BTreeMap::new();
-        slot.visit_rows(&self.control, |row, commit_lsn, xid| {
-            if !surviving.take(&row) {
-                found.insert(row.relation.oid, commit_lsn);
-                candidates.add(&row, xid);
+        slot.visit_rows(&self.control, |row, transaction| {
+            if !surviving.take(&row) && !delayed.is_cancelled(&row, transaction) {
+                found.insert(row.relation.oid, transaction.commit_lsn);
+                candidates.add(&row, transaction.xid);
             }
             ControlFlow::Continue(())
         })

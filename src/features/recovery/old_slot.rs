@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::delayed_rows::DelayedRows;
 use super::deleted_rows::is_comparable;
 use super::merge::MergeCandidates;
 use super::new_slot::Snapshots;
@@ -263,8 +264,10 @@ impl Recovery<'_> {
         if is_searched.contains(&true) {
             self.free_slot(plan).await?;
             let searched = tables.iter().zip(&is_searched).filter(|(_, is_searched)| **is_searched);
-            let mut candidates = MergeCandidates::new(&Vec::from_iter(searched.map(|(rows, _)| *rows)));
-            let search = self.last_deleted(&self.section(kept, wanted), surviving, &mut candidates).await;
+            let searched = Vec::from_iter(searched.map(|(rows, _)| *rows));
+            let mut candidates = MergeCandidates::new(&searched);
+            let delayed = DelayedRows::new(&searched);
+            let search = self.last_deleted(&self.section(kept, wanted), surviving, delayed, &mut candidates).await;
             let (last_deleted, is_complete) = search.map_err(|error| self.unpublished(error))?;
             if is_complete && plan.database.has_readable_slot() {
                 self.merge(candidates, reader).await?;

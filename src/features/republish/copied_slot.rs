@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::database::state::checkpoint::HoldingCommand;
 use crate::features::republish::PublishError;
@@ -46,6 +46,14 @@ pub(crate) struct SlotSection<'a> {
     /// `to`.
     pub from: Lsn,
     pub to: Lsn,
+}
+
+/// The transaction that has inserted a row.
+#[derive(Clone, Copy)]
+pub(crate) struct SlotTransaction {
+    pub commit_lsn: Lsn,
+    pub commit_time: SystemTime,
+    pub xid: u32,
 }
 
 /// Reads one section of a slot.
@@ -166,7 +174,7 @@ impl<'a> CopiedSlot<'a> {
     /// Returns the first row of the section.
     pub(crate) async fn first_row(mut self, client: &Client) -> Result<Option<Row>, PublishError> {
         let mut first = None;
-        self.visit_rows(client, |row, _, _| {
+        self.visit_rows(client, |row, _| {
             first = Some(row);
             ControlFlow::Break(())
         })
@@ -182,8 +190,8 @@ impl<'a> CopiedSlot<'a> {
         enough: usize,
     ) -> Result<BTreeMap<u32, Lsn>, PublishError> {
         let mut found = BTreeMap::new();
-        self.visit_rows(client, |row, commit_lsn, _| {
-            found.entry(row.relation.oid).or_insert(commit_lsn);
+        self.visit_rows(client, |row, transaction| {
+            found.entry(row.relation.oid).or_insert(transaction.commit_lsn);
             if found.len() < enough { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })
         .await?;
@@ -191,14 +199,14 @@ impl<'a> CopiedSlot<'a> {
         Ok(found)
     }
 
-    /// Passes each row with its transaction's commit LSN and id to `visit`.
+    /// Passes each row with its transaction to `visit`.
     pub(crate) async fn visit_rows(
         &mut self,
         client: &Client,
-        mut visit: impl FnMut(Row, Lsn, u32) -> ControlFlow<()>,
+        mut visit: impl FnMut(Row, SlotTransaction) -> ControlFlow<()>,
     ) -> Result<(), PublishError> {
         let mut ticks = tokio::time::interval(KEEP_ALIVE_EVERY);
-        let (mut commit_lsn, mut transaction) = (Lsn::INVALID, 0);
+        let mut transaction = SlotTransaction { commit_lsn: Lsn::INVALID, commit_time: UNIX_EPOCH, xid: 0 };
         while !self.is_at_end {
             let events = self.take(client).await?;
             if events.is_empty() && !self.is_at_end {
@@ -210,9 +218,11 @@ impl<'a> CopiedSlot<'a> {
             }
             for event in events {
                 match event {
-                    SourceEvent::Begin { final_lsn, xid, .. } => (commit_lsn, transaction) = (final_lsn, xid),
+                    SourceEvent::Begin { final_lsn, commit_time, xid } => {
+                        transaction = SlotTransaction { commit_lsn: final_lsn, commit_time, xid };
+                    }
                     SourceEvent::Row(row) => {
-                        if visit(row, commit_lsn, transaction).is_break() {
+                        if visit(row, transaction).is_break() {
                             return Ok(());
                         }
                     }

@@ -145,6 +145,81 @@ fn a_waiting_row_survives_a_backfill_a_lost_slot_a_replay_and_the_way_back_slow(
 }
 
 #[test]
+fn a_cancelled_row_in_a_readable_slot_is_not_published_and_reorders_nothing() {
+    let postgres = Postgres::builder(MAJOR).conf("track_commit_timestamp = on").start();
+    let inserted_by = ", inserted_by bigint not null default pg_current_xact_id()::text::bigint";
+    // A sequence lets a recovery publish deleted rows among the others, and commit timestamps do not.
+    for (key, more) in
+        [("id bigserial primary key", ""), ("primary key (message_id)", ""), ("primary key (message_id)", inserted_by)]
+    {
+        let columns =
+            table("outbox_messages", "timestamptz").replace("id bigserial primary key", &format!("{key}{more}"));
+        let outbox = ShortPayloadOutbox::with(&postgres, &columns);
+        outbox.run("setup");
+        outbox.add("1");
+        let relay = outbox.walpost("run").spawn();
+        outbox.wait_horizon();
+        relay.stop();
+
+        outbox.alter_publications("set (publish = '')");
+        outbox.add("omitted");
+        outbox.alter_publications("set (publish = 'insert')");
+        outbox.add("2");
+        outbox.sql.execute(
+            "insert into outbox_messages (payload, available_at) values ('cancelled', now() + '3 s');
+             delete from outbox_messages where payload = 'cancelled'",
+        );
+        let due = outbox.sql.value("select now() + '3 s'");
+        delay(&outbox, "1 hour", "waiting");
+        wait_for(seconds(30), "the due time", || outbox.sql.is_true(&format!("select now() > '{due}'")));
+        outbox.run("recover --yes");
+        assert_eq!((&*outbox.published(), outbox.sql.number(ENTRIES)), ("1 omitted 2", 1), "{key}{more}");
+    }
+}
+
+#[test]
+fn a_recovery_lists_a_future_row_whose_inserted_by_is_false() {
+    let postgres = Postgres::start_major(MAJOR);
+    let inserted_by =
+        "alter table outbox_messages add inserted_by bigint not null default pg_current_xact_id()::text::bigint";
+    let outbox = ShortPayloadOutbox::with(&postgres, &(table("outbox_messages", "timestamptz") + inserted_by));
+    outbox.run("setup");
+    outbox.add("1");
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.sql.execute(
+        "insert into outbox_messages (id, payload, available_at, inserted_by) values (0, 'copied', now() + '1 hour', 3)",
+    );
+    outbox.alter_publications("set (publish = '')");
+    outbox.add("omitted");
+    outbox.alter_publications("set (publish = 'insert')");
+    outbox.run("recover --yes");
+    outbox.wait_first_arrivals("1 omitted");
+    assert_eq!(outbox.sql.number(ENTRIES), 1);
+}
+
+#[test]
+fn a_cancellation_before_the_first_published_row_leaves_the_recovery_to_an_operator() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox_with(&postgres, "timestamptz");
+    outbox.set("AUTO_RECOVER", "always").run("setup");
+    delay(&outbox, "1 hour", "cancelled waiting");
+    outbox.catch_up();
+    outbox.sql.execute("delete from outbox_messages where payload = 'cancelled'");
+    outbox.add("a");
+    wait_for(seconds(30), "the count of the deletion", || {
+        outbox.sql.is_true("select pg_stat_get_tuples_deleted('outbox_messages'::regclass) > 0")
+    });
+    outbox.lose_slots();
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_log("rows were deleted from", seconds(60));
+    outbox.run("recover --yes");
+    make_due(&outbox, "waiting");
+    outbox.wait_first_arrivals("a waiting");
+}
+
+#[test]
 fn a_replay_omits_a_future_row_that_is_not_listed() {
     let postgres = Postgres::start_major(MAJOR);
     postgres.waive_audit("marked", "the application's own mark cancels the event");

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::message::outbox::column_bytes;
 use crate::pgoutput::oid::INT8;
-use crate::pgoutput::{Relation, Row};
+use crate::pgoutput::{Relation, Row, is_transaction_id};
 
 /// The state of the comparison in one stream.
 #[derive(Default)]
@@ -45,9 +45,7 @@ impl TransactionIdCheck {
         }
         for (index, differed) in &mut self.current.get_or_insert_with(|| ComparedColumns::of(&row.relation)).columns {
             let Some(text) = column_bytes(row, *index) else { continue };
-            let value = str::from_utf8(text).ok().and_then(|text| text.parse::<u64>().ok());
-            // The stream has only the low 32 bits of the id.
-            let differs = value.is_none_or(|value| value % (1 << 32) != u64::from(self.xid));
+            let differs = !is_transaction_id(text, self.xid);
             if differs && !*differed {
                 report(&row.relation.columns[*index].name);
             }

@@ -105,6 +105,10 @@ impl Run<'_> {
             self.outbox.run("setup --install scheduled");
         }
         self.prepare_copies();
+        // Before a table's first published row, a cancellation makes a recovery wait for an operator, as the manual says.
+        if self.history.has_due_column {
+            self.write(Transaction::Plain, if layout == Layout::Tenants { 4 } else { 0 }, 0);
+        }
         self.outbox.catch_up();
         self.relay = Some(self.outbox.walpost("run").spawn());
     }
