@@ -76,6 +76,19 @@ pub struct Row {
 }
 
 impl Row {
+    /// Builds a row from the text of each column.
+    pub(crate) fn from_texts(relation: Arc<Relation>, texts: Vec<Option<Vec<u8>>>) -> Row {
+        let mut frame = Vec::new();
+        let values = texts.into_iter().map(|text| {
+            text.map_or(Value::Null, |text| {
+                let start = frame.len();
+                frame.extend(text);
+                Value::Text(start..frame.len())
+            })
+        });
+        Row { values: values.collect(), frame: frame.into(), relation }
+    }
+
     /// Returns the text of column `index` as Postgres prints it, or None if it is NULL or does not exist.
     #[inline]
     pub fn text(&self, index: usize) -> Option<Bytes> {
@@ -162,18 +175,12 @@ impl Row {
             JsonRow::OfTable { oid, schema, table, columns } => (oid, schema, table, columns),
         };
         let mut columns = Vec::new();
-        let mut values = Vec::new();
-        let mut frame = Vec::new();
+        let mut texts = Vec::new();
         for (name, type_oid, text) in kept {
             columns.push(Column { name, type_oid, key: false });
-            values.push(text.bytes()?.map_or(Value::Null, |text| {
-                let start = frame.len();
-                frame.extend_from_slice(&text);
-                Value::Text(start..frame.len())
-            }));
+            texts.push(text.bytes()?.map(Vec::from));
         }
-        let relation = Relation { oid, schema, name, columns };
-        Some(Row { relation: Arc::new(relation), frame: frame.into(), values })
+        Some(Row::from_texts(Arc::new(Relation { oid, schema, name, columns }), texts))
     }
 
     /// Replaces the value of column `index`, if the row has such a column.

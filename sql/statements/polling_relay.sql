@@ -17,10 +17,6 @@ ORDER BY ctid DESC LIMIT 1000
 -- placeholders are is_marked and newest_rows.
 SELECT EXISTS (SELECT FROM (newest_rows) newest WHERE is_marked), pg_snapshot_xmax(pg_current_snapshot())::text
 
--- name: next_transaction
--- Returns a transaction id that precedes all later marks.
-SELECT pg_snapshot_xmax(pg_current_snapshot())::text
-
 -- name: unmarked
 -- Counts the unmarked rows by the facts that a polling relay may consider. The placeholders are has_failed,
 -- row_status, outbox_messages and is_unmarked.

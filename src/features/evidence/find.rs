@@ -12,7 +12,7 @@ use crate::database::state::pre_slot_rows;
 use crate::features::evidence::InspectedOutbox;
 use crate::message::outbox::Field;
 use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::{Relation, Row, Value};
+use crate::pgoutput::Row;
 use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
 use crate::sql::fill;
@@ -97,7 +97,7 @@ pub async fn rows(
         .all_with(scan.settings(), &fill(statement!(find, rows), &words), &[&limit])
         .await?
         .into_iter()
-        .map(|(Json(facts), texts)| (row_of(&relation, texts), facts))
+        .map(|(Json(facts), texts)| (Row::from_texts(relation.clone(), texts), facts))
         .collect())
 }
 
@@ -105,17 +105,4 @@ pub async fn rows(
 pub(crate) fn value_sql(column: &str) -> String {
     let words = [("column_name", &*quote_ident(column)), ("stream_encoding", statement!(receipts, encoding))];
     fill(statement!(find, value), &words)
-}
-
-/// Builds a row from the results of [`value_sql`].
-pub(crate) fn row_of(relation: &Arc<Relation>, texts: Vec<Option<Vec<u8>>>) -> Row {
-    let mut frame = Vec::new();
-    let values = texts.into_iter().map(|text| {
-        text.map_or(Value::Null, |text| {
-            let start = frame.len();
-            frame.extend(text);
-            Value::Text(start..frame.len())
-        })
-    });
-    Row { values: values.collect(), frame: frame.into(), relation: relation.clone() }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::config::{AfterPublish, Outbox, Table};
 use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
 use crate::database::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
-use crate::database::rows::newest_rows;
+use crate::database::rows::{newest_rows, selection};
 use crate::database::state::{interval, pre_slot_rows, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::features::predecessor::poller::infer_marks::{WAITING, status_column};
@@ -73,10 +73,7 @@ async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint
     let InspectedTable { table, facts, .. } = inspected;
     let mapping = columns::mapping(table, facts).ok()?;
     let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
-    let mut terms = vec![
-        format!("{} IS NOT NULL", mark.value),
-        crate::database::rows::selection::written_since(checkpoint.horizon?),
-    ];
+    let mut terms = vec![format!("{} IS NOT NULL", mark.value), selection::written_since(checkpoint.horizon?)];
     let first_id = interval::read(client, table, facts, &mapping).await.ok()?.and_then(|interval| interval.first_id);
     let order = first_id.as_ref().map(|(id, _)| format!("ORDER BY {}", quote_ident(id))).unwrap_or_default();
     terms.extend(first_id.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))));
@@ -111,7 +108,7 @@ impl MarkProbe {
 
     /// Returns whether a row was marked since the previous look, or at any time if this is the first.
     pub(crate) async fn look(&mut self, client: &Client) -> Option<bool> {
-        let is_new = self.since.map_or("true".to_owned(), crate::database::rows::selection::written_since);
+        let is_new = self.since.map_or("true".to_owned(), selection::written_since);
         let words = [("is_marked", &*format!("marked AND {is_new}")), ("newest_rows", &self.newest_rows)];
         let statement = fill(statement!(polling_relay, has_marks), &words);
         let (has_marks, next): (bool, String) =
@@ -122,9 +119,7 @@ impl MarkProbe {
 
     /// Makes the next look ignore all marks that exist now. This does not read the table.
     pub(crate) async fn skip_existing(&mut self, client: &Client) -> Result<(), QueryError> {
-        let next: String =
-            query::read(client, "the snapshot").one(statement!(polling_relay, next_transaction), &[]).await?;
-        self.since = next.parse().ok();
+        self.since = Some(selection::next_transaction(client).await?);
         Ok(())
     }
 }

@@ -128,7 +128,7 @@ impl ScheduledTable {
             ("row_created_at", created_at.as_deref().unwrap_or("NULL::timestamptz")),
         ];
         let rows = query::read(client, &self.name).all(&fill(statement!(scheduled, rows), &words), &[&limit]).await?;
-        Ok(rows.into_iter().map(|(Json(facts), texts)| (find::row_of(&relation, texts), facts)).collect())
+        Ok(rows.into_iter().map(|(Json(facts), texts)| (Row::from_texts(relation.clone(), texts), facts)).collect())
     }
 }
 

@@ -108,6 +108,17 @@ pub(crate) async fn changed_settings(
 /// One row of `walpost.definitions`, as the table's name in the settings, its OID and its definition.
 pub(super) type DefinitionRow = (String, u32, Json<StoredTableDefinition>);
 
+/// Returns the stored definitions, or none if the schema is missing or the role may not read it.
+pub(super) async fn definitions(client: &Client, settings: &Settings) -> Result<Vec<DefinitionRow>, QueryError> {
+    if !encoding::is_set_up(client).await? {
+        return Ok(Vec::new());
+    }
+    match query::read(client, WHAT).all(statement!(definition, all), &[&settings.postgres.outbox_name()]).await {
+        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Vec::new()),
+        rows => rows,
+    }
+}
+
 /// Returns the settings, completed with the stored ones if the process uses them and has not read them yet.
 pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Settings, QueryError> {
     let state = &settings.record_settings;
@@ -116,16 +127,9 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
         return Ok(settings);
     }
     Arc::make_mut(&mut settings.record_settings).comparison = Some(SettingsComparison::default());
-    if !encoding::is_set_up(client).await? {
-        return Ok(settings);
-    }
-    let definitions = query::read(client, WHAT);
-    let rows: Vec<DefinitionRow> =
-        match definitions.all(statement!(definition, all), &[&settings.postgres.outbox_name()]).await {
-            Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => return Ok(settings),
-            rows => rows?,
-        };
+    let rows = definitions(client, &settings).await?;
     let Some((name, oid, Json(definition))) = main_table(client, &settings, &rows).await? else { return Ok(settings) };
+    let unreadable = |error| query::read(client, WHAT).unreadable(error);
     let is_following = state.stored_use == StoredSettingsUse::Follow;
     // A relay that a topic check has stopped before its first record sets no precedent.
     let was_refused = definition.refusals.values().any(|when| *when == ProgressWhenCheckFailed::BeforeAnyRecord);
@@ -150,15 +154,14 @@ pub(crate) async fn complete(client: &Client, settings: &Settings) -> Result<Set
     if !state.names_table && find(client, &settings.main.name).await?.is_none() {
         settings.main.name.clone_from(name);
     }
-    let publication =
-        settings.completed_with(&recorded).map_err(|error| definitions.unreadable(error))?.postgres.publication;
+    let publication = settings.completed_with(&recorded).map_err(unreadable)?.postgres.publication;
     for (table, values) in std::mem::take(&mut recorded.tables) {
         let is_given = state.own.of_table(&table).is_some();
         if is_given || TableName::parse(&table).is_err() || is_still_served(client, &table, &publication).await? {
             recorded.tables.push((table, values));
         }
     }
-    let mut settings = settings.completed_with(&recorded).map_err(|error| definitions.unreadable(error))?;
+    let mut settings = settings.completed_with(&recorded).map_err(unreadable)?;
     if let Some(comparison) = &mut Arc::make_mut(&mut settings.record_settings).comparison {
         comparison.pruned = pruned;
         comparison.differences.retain(|it| by_relay && !names_inferred_column(it, definition, &rows));

@@ -3,16 +3,15 @@
 
 use std::sync::Arc;
 
-use super::settings::{DefinitionRow, StoredSettings, find};
+use super::settings::{DefinitionRow, StoredSettings, definitions, find};
 use super::{ProgressWhenCheckFailed, WHAT, apply};
 use crate::config::{InferredColumn, NO_COLUMN, RecordSettings, Settings, StoredSettingsUse, Table, VanishedSetting};
 use crate::database::catalog::{TableFacts, columns};
-use crate::database::encoding;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Field;
 use crate::names::quote_ident;
+use crate::postgres::Client;
 use crate::postgres::query::{self, Json, QueryError};
-use crate::postgres::{Client, ErrorKind};
 
 /// The number of settings that a diagnosis names.
 const SHOWN: usize = 5;
@@ -48,16 +47,6 @@ pub(crate) async fn vanished_settings(client: &Client, settings: &Settings) -> R
 /// Returns a diagnosis if `setup` would forget a column that the relay reads although its setting is empty.
 pub(crate) async fn emptied_columns(client: &Client, settings: &Settings) -> Result<Option<Diagnosis>, QueryError> {
     Ok(emptied_column(settings, &definitions(client, settings).await?))
-}
-
-async fn definitions(client: &Client, settings: &Settings) -> Result<Vec<DefinitionRow>, QueryError> {
-    if !encoding::is_set_up(client).await? {
-        return Ok(Vec::new());
-    }
-    match query::read(client, WHAT).all(statement!(definition, all), &[&settings.postgres.outbox_name()]).await {
-        Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => Ok(Vec::new()),
-        rows => rows,
-    }
 }
 
 /// Up to release 0.7.0, a relay detected the column of an empty setting, and stored both. The same setting would now
