@@ -158,10 +158,16 @@ fn switching_from_debezium_and_back_under_load_loses_and_reorders_nothing() {
     // An interrupted takeover changes nothing that the next one depends on.
     let early = fixture.walpost("take-over --timeout 0s").arg(&debezium).output(seconds(60));
     assert!(early.code == 75 && early.stderr.contains("keep the connector running"), "{early:?}");
-    let compared = fixture.walpost("tail --compare --records --json --seconds 3");
-    let compared = compared.env("WALPOST_HEADERS_ORIGIN", "").env("WALPOST_HEADERS_FIXED", format!("origin={POLLER}"));
-    let compared = compared.succeeds(seconds(60)).json();
-    assert_eq!(compared["records"]["different"], 0, "{compared}");
+    // While the connector is more than three seconds behind, every row is too recent for a comparison.
+    let compared = wait_some(seconds(60), "a record to compare", || {
+        let tail = fixture.walpost("tail --compare --records --json --seconds 3");
+        let tail = tail.env("WALPOST_HEADERS_ORIGIN", "").env("WALPOST_HEADERS_FIXED", format!("origin={POLLER}"));
+        let output = tail.output(seconds(60));
+        let counts = &output.json()["records"];
+        let has_verdict = ["same", "same_json", "different", "without_record"].iter().any(|count| counts[count] != 0);
+        has_verdict.then_some(output)
+    });
+    assert!(compared.code == 0 && compared.json()["records"]["different"] == 0, "{compared:?}");
     let take_over = fixture.walpost("take-over").arg(&debezium).spawn();
     wait_for(seconds(60), "the request to stop", || take_over.stdout().contains("stop the connector now"));
     wait_more(300);
