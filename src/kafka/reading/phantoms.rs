@@ -202,10 +202,10 @@ impl PhantomSearch {
         let has_row_times = query.outbox.sample_tables().iter().any(|table| table.own.connect.timestamp.is_some());
         let since = Offset::Offset(query.period_ms.start.saturating_sub(CLOCK_ERROR_MS).max(0));
         let since = if has_row_times { Offset::Beginning } else { since };
-        let starts = offsets::fetch(consumer, &partitions, since, Instant::now() + TIMEOUT);
+        let starts = offsets::fetch_when_ready(consumer, &partitions, since, Instant::now() + TIMEOUT);
         // The offset `i64::MAX` means that the partition has no record at or after `since`.
         partitions.retain(|partition| starts[partition] != Ok(i64::MAX));
-        let ends = offsets::fetch(consumer, &partitions, Offset::End, Instant::now() + TIMEOUT);
+        let ends = offsets::fetch_when_ready(consumer, &partitions, Offset::End, Instant::now() + TIMEOUT);
         let mut unread = PartitionRanges::new();
         for partition @ (topic, number) in partitions {
             match (&starts[&partition], &ends[&partition]) {

@@ -83,7 +83,7 @@ impl TopicSearch {
     ) -> Result<Coverage, ScanFailure> {
         let partitions = Vec::from_iter(range.partitions.iter().map(|number| (range.topic, *number)));
         let fetch = |which| {
-            let mut found = offsets::fetch(&self.consumer, &partitions, which, Instant::now() + TIMEOUT);
+            let mut found = offsets::fetch_when_ready(&self.consumer, &partitions, which, Instant::now() + TIMEOUT);
             partitions
                 .iter()
                 .filter_map(|it| found.remove(it))

@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
@@ -17,6 +18,8 @@ use crate::kafka::refusal::{TopicProblem, is_missing};
 
 /// The maximum number of partitions in one offset request, because librdkafka searches the whole list for each of them.
 const PARTITIONS_PER_REQUEST: usize = 500;
+/// The pause before a leader that was not ready is asked again.
+const LEADER_PAUSE: Duration = Duration::from_millis(100);
 
 /// The offset range of each requested partition of a topic that exists, or `None` if the partition has no leader.
 pub(crate) type OffsetRanges = Result<Vec<(i32, Option<Range<i64>>)>, TopicProblem>;
@@ -75,6 +78,29 @@ pub(crate) fn fetch<'a>(
         offsets.extend(chunk.iter().map(|&(topic, partition)| ((topic, partition), offset(topic, partition))));
     }
     offsets
+}
+
+/// Does the same, and waits for leaders that are not ready. One such partition fails the request for all others, which
+/// happens for a moment whenever a topic is created or a leader changes.
+pub(crate) fn fetch_when_ready<'a>(
+    consumer: &Consumer,
+    partitions: &[Partition<'a>],
+    which: Offset,
+    until: Instant,
+) -> PartitionOffsets<'a> {
+    loop {
+        let offsets = fetch(consumer, partitions, which, until);
+        let mut problems = offsets.values().filter_map(|offset| offset.as_ref().err());
+        let may_pass = problems.any(|problem| is_leader_unready(problem.code));
+        if !may_pass || Instant::now() + 2 * LEADER_PAUSE >= until {
+            return offsets;
+        }
+        thread::sleep(LEADER_PAUSE);
+    }
+}
+
+fn is_leader_unready(code: Code) -> bool {
+    matches!(code, Code::NotLeaderForPartition | Code::LeaderNotAvailable | Code::OffsetNotAvailable)
 }
 
 /// Also returns whether each of them has a leader.

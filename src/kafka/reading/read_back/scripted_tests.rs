@@ -7,7 +7,7 @@ use std::thread;
 use rdkafka::bindings::{self as native, rd_kafka_resp_err_t as Error, rd_kafka_vtype_t as Part};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
-use rdkafka::types::RDKafkaApiKey::FindCoordinator;
+use rdkafka::types::RDKafkaApiKey::{FindCoordinator, ListOffsets};
 
 use super::*;
 use crate::config::{Secret, kafka};
@@ -348,4 +348,15 @@ fn the_thread_ends_with_its_handle() {
             thread::sleep(Duration::from_millis(2)); // between two looks
         }
     }
+}
+
+#[test]
+fn a_search_waits_for_a_leader_that_is_not_ready() {
+    let fixture = ReadBackFixture::new();
+    fixture.append("t", 0, None, 3, "v");
+    let consumer = crate::kafka::reading::scanner::open(&fixture.settings, |_| {}).expect("a consumer");
+    fixture.broker.refuse(ListOffsets, &[Error::RD_KAFKA_RESP_ERR_NOT_LEADER_FOR_PARTITION; 5]);
+    let until = std::time::Instant::now() + WITHIN;
+    let ends = offsets::fetch_when_ready(&consumer, &[("t", 0)], rdkafka::Offset::End, until);
+    assert_eq!(ends[&("t", 0)], Ok(3));
 }
