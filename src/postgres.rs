@@ -43,7 +43,6 @@ pub use error::{CloseReason, ConnectionFailure, ErrorKind, ServerError, Statemen
 pub use host_list::HostList;
 pub use query::QueryError;
 pub(crate) use remedy::{grants_command, grants_command_for, own_role_sql};
-pub(crate) use tls::first_reason;
 pub use tokio_postgres::Error as SqlError;
 pub use transaction::Transaction;
 

@@ -242,7 +242,7 @@ fn unusable(what: &'static str, path: &Path) -> impl FnOnce(ErrorStack) -> TlsEr
 }
 
 /// Returns the root cause, which is the first of the errors that OpenSSL has stacked.
-pub(crate) fn first_reason(error: &ErrorStack) -> String {
+fn first_reason(error: &ErrorStack) -> String {
     let reason = error.errors().first().and_then(|error| error.reason().map(str::to_owned));
     reason.unwrap_or_else(|| error.to_string())
 }
