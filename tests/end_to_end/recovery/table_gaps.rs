@@ -279,7 +279,8 @@ fn pruning_the_first_rows_of_a_table_does_not_prevent_its_recovery_slow() {
     let tenant = format!("{}; alter table tenant_a.outbox add topic text", create_tenant("a"));
     let mut outbox = ShortPayloadOutbox::with(&postgres, &tenant);
     outbox.set("TABLE", "tenant_*.outbox").set("AUTO_RECOVER", "always").set("PRUNE_OLDER_THAN", "1m");
-    outbox.set("TOPICS_CREATE", "never").run("setup");
+    // Under the default policy, the earlier row would be parked after five seconds, and would no longer be in flight.
+    outbox.set("ON_POISON", "stop").set("TOPICS_CREATE", "never").run("setup");
     let relay = outbox.walpost("run").spawn();
     relay.wait_streaming();
     let late = format!("{}.late", outbox.name);
