@@ -188,15 +188,16 @@ fn a_recovery_lists_a_future_row_whose_inserted_by_is_false() {
     let relay = outbox.walpost("run").spawn();
     outbox.wait_horizon();
     relay.stop();
+    // The row has its own key, because a recovery repeats the published rows that follow it with the same key.
     outbox.sql.execute(
-        "insert into outbox_messages (id, payload, available_at, inserted_by) values (0, 'copied', now() + '1 hour', 3)",
+        "insert into outbox_messages (id, aggregate_id, payload, available_at, inserted_by)
+         values (0, 'other', 'copied', now() + '1 hour', 3)",
     );
     outbox.alter_publications("set (publish = '')");
     outbox.add("omitted");
     outbox.alter_publications("set (publish = 'insert')");
     outbox.run("recover --yes");
-    outbox.wait_first_arrivals("1 omitted");
-    assert_eq!(outbox.sql.number(ENTRIES), 1);
+    assert_eq!((&*outbox.published(), outbox.sql.number(ENTRIES)), ("1 omitted", 1));
 }
 
 #[test]
