@@ -84,8 +84,7 @@ impl Trial {
             pace(Instant::now() + Duration::from_millis(500));
             !command.is_running()
         });
-        // Earlier releases take only one slot, and exit with 2.
-        self.end(&command, &arguments, &[0, 2, 75, REFUSALS[0], REFUSALS[1]]).code == 0
+        self.end(&command, &arguments, &[0, 75, REFUSALS[0], REFUSALS[1]]).code == 0
     }
 
     /// The application writes, and the running connectors publish.
