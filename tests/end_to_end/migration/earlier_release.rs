@@ -54,14 +54,16 @@ fn the_documented_settings_restore_the_cloudevents_type_of_the_first_release() {
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
 fn this_release_takes_over_from_each_earlier_one() {
-    let with_current_format = releases_since("9be9139");
     for release in releases_since("715cab0") {
         println!("{}", release.display());
-        take_over(&release, with_current_format.contains(&release));
+        take_over(&release);
     }
 }
 
-fn take_over(previous: &Path, has_current_format: bool) {
+fn take_over(previous: &Path) {
+    let is_since = |commit| releases_since(commit).iter().any(|release| release == previous);
+    let has_current_format = is_since("9be9139");
+    let waits_for_earlier_rows = is_since("1f42372");
     let postgres = Postgres::start_major(MAJOR);
     for (has_uuid, setup) in
         [(false, "setup"), (true, "setup"), (false, "setup --shards 2"), (true, "setup --shards 2")]
@@ -74,6 +76,9 @@ fn take_over(previous: &Path, has_current_format: bool) {
         outbox.use_program(Some(previous.to_owned()));
         outbox.add("earlier");
         outbox.run(setup);
+        if waits_for_earlier_rows {
+            outbox.run("setup --accept-gap");
+        }
         let relay = outbox.walpost("run").env("WALPOST_AFTER_PUBLISH", "mark").spawn();
         outbox.add("marked");
         outbox.wait_in_table(UNMARKED, "earlier");
@@ -133,7 +138,7 @@ fn the_leader_can_change_in_both_directions_during_a_rolling_update() {
     outbox.wait_in_table(UNMARKED, "large");
 
     outbox.use_program(None);
-    // Only this release stores the age, which is too high to delete a row.
+    // Only the new relay has an age for pruning, which is too high to delete a row.
     let new = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "3650d");
     for (successor, payload) in [(&new, "new"), (&old, "old"), (&new, "last")] {
         let standby = successor.spawn();
