@@ -25,7 +25,7 @@ pub enum ConnectError {
         attempts: Vec<FailedAttempt>,
     },
     #[error("{operation} failed at {server}: {failure}")]
-    Command { operation: String, server: String, user: String, database: String, failure: ConnectionFailure },
+    Command { operation: String, server: String, user: String, database: String, failure: Box<ConnectionFailure> },
 }
 
 fn list(attempts: &[FailedAttempt]) -> String {

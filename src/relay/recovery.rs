@@ -22,7 +22,7 @@ pub(super) async fn close_gaps(outbox: &Outbox, telemetry: &Telemetry) -> Infall
     loop {
         let began = Instant::now();
         match automatic::close_gaps(outbox, telemetry).await {
-            Ok(false) => return pending().await,
+            Ok(false) => break,
             Ok(true) => {}
             Err(error) => {
                 tracing::debug!("a table still has a gap: {error}");
@@ -33,6 +33,7 @@ pub(super) async fn close_gaps(outbox: &Outbox, telemetry: &Telemetry) -> Infall
             }
         }
     }
+    pending().await
 }
 
 impl Relay {

@@ -12,11 +12,10 @@ fn murmur2(data: &[u8]) -> u32 {
         let word = word.wrapping_mul(M);
         hash.wrapping_mul(M) ^ (word ^ (word >> 24)).wrapping_mul(M)
     };
-    let words = data.chunks_exact(4);
-    let tail = words.remainder();
+    let (words, tail) = data.as_chunks::<4>();
     let word = |bytes: &[u8]| bytes.iter().rev().fold(0u32, |word, &byte| word << 8 | u32::from(byte));
     let seed = 0x9747_b28c ^ data.len() as u32;
-    let mut hash = words.fold(seed, |hash, bytes| mix(hash, word(bytes)));
+    let mut hash = words.iter().fold(seed, |hash, bytes| mix(hash, word(bytes)));
     if !tail.is_empty() {
         hash = (hash ^ word(tail)).wrapping_mul(M);
     }

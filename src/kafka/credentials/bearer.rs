@@ -100,7 +100,8 @@ impl BearerTokens {
 
     pub(crate) fn latest(&self) -> Option<Result<BearerToken, Diagnosis>> {
         let text = |text: &CString| text.to_string_lossy().into_owned();
-        let extensions = self.extensions.chunks_exact(2).map(|pair| (text(&pair[0]), text(&pair[1]))).collect();
+        let (pairs, _) = self.extensions.as_chunks();
+        let extensions = pairs.iter().map(|[name, value]| (text(name), text(value))).collect();
         Some(self.lock().latest.clone()?.map(|token| BearerToken { value: token.value, extensions }))
     }
 

@@ -54,7 +54,10 @@ fn find<'a>(json: &'a [u8], path: &[PathStep]) -> serde_json::Result<Option<&'a 
     let found = match (path, json.trim_ascii_start().first()) {
         ([_, ..], Some(b'{' | b'[')) => deserializer.deserialize_any(PathVisitor(path))?,
         // A scalar has no fields. It is validated but not converted, because a number may exceed any machine type.
-        _ => Some(<&RawValue as serde::Deserialize>::deserialize(&mut deserializer)?).filter(|_| path.is_empty()),
+        _ => {
+            let value = <&RawValue as serde::Deserialize>::deserialize(&mut deserializer)?;
+            if path.is_empty() { Some(value) } else { None }
+        }
     };
     deserializer.end().map(|()| found)
 }

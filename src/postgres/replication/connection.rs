@@ -179,7 +179,7 @@ impl ConnectionErrorContext {
             server: self.target.clone(),
             user: self.user.clone(),
             database: self.database.clone(),
-            failure,
+            failure: Box::new(failure),
         }
     }
 }

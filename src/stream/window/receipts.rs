@@ -64,7 +64,7 @@ pub(crate) struct RowsOutsideHorizon {
 impl RowsOutsideHorizon {
     fn takes_receipt(&self, id: &[u8]) -> bool {
         let id = std::str::from_utf8(id).ok().and_then(|id| id.parse::<i64>().ok());
-        let take = || self.receipts_left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        let take = || self.receipts_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         id.is_some_and(|id| id < self.first_row) && take().is_ok()
     }
 }

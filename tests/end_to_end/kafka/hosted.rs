@@ -151,7 +151,7 @@ fn event_hubs_gateway(broker: u16, refusals: Arc<AtomicU32>) -> u16 {
                 return Ok(());
             }
             let is_produce = request.starts_with(&[0, 0]);
-            if is_produce && refusals.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+            if is_produce && refusals.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
                 write_frame(&mut client, &policy_violation(&request))?;
             } else {
                 write_frame(&mut broker, &request)?;

@@ -70,6 +70,6 @@ pub fn commands(remedy: &str) -> Vec<&str> {
         return vec![script];
     }
     let parts: Vec<&str> = remedy.split('`').collect();
-    let steps = parts.chunks_exact(2).enumerate();
+    let steps = parts.as_chunks::<2>().0.iter().enumerate();
     steps.take_while(|(step, parts)| *step == 0 || parts[0].contains("then")).map(|(_, parts)| parts[1]).collect()
 }

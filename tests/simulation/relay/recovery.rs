@@ -37,7 +37,7 @@ impl RelayProcess {
             Err(Unfinished::Refused(refusal)) => {
                 let mut world = self.world.lock();
                 world.note(|| format!("relay {}: does not recover, because {refusal}", self.number));
-                world.postgres.awaited_decision = Some(state).filter(|_| refusal != RecoveryRefusal::NoKafka);
+                world.postgres.awaited_decision = if refusal == RecoveryRefusal::NoKafka { None } else { Some(state) };
                 self.telemetry.set_state(state, refusal.to_string(), "decide");
                 BLOCKED_EVERY
             }
