@@ -116,9 +116,9 @@ impl ParkingBuffer {
         let mut batch = Vec::new();
         while batch.len() < BATCH_MESSAGES
             && self.writing_bytes < BATCH_BYTES
-            && self.outgoing.front().is_some_and(|(ticket, message)| !must_wait(*ticket, message))
+            && let Some((ticket, message)) =
+                self.outgoing.pop_front_if(|(ticket, message)| !must_wait(*ticket, message))
         {
-            let (ticket, message) = self.outgoing.pop_front()?;
             self.outgoing_bytes -= message.bytes();
             self.writing_bytes += message.bytes();
             self.writing.push((ticket, message.position.commit_lsn, message.scope()));

@@ -152,8 +152,7 @@ impl LogFields {
             self.message += &format!(": {error}");
         }
         if self.message.len() > TEXT_BYTES_MAX {
-            let end = (0..=TEXT_BYTES_MAX).rev().find(|&end| self.message.is_char_boundary(end));
-            self.message.truncate(end.unwrap_or_default());
+            self.message.truncate(self.message.floor_char_boundary(TEXT_BYTES_MAX));
             self.message.push('…');
         }
         self.message

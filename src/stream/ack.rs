@@ -210,15 +210,11 @@ impl AckTracker {
                 self.watermark = self.watermark.max(*end_lsn);
                 self.transactions.pop_front();
             }
-            if !self.rows.front().is_some_and(|row| row.delivered) {
-                return;
-            }
-            if let Some(row) = self.rows.pop_front() {
-                self.oldest += 1;
-                self.window_bytes -= row.bytes;
-                if let Some(transaction) = self.transactions.front_mut() {
-                    transaction.settled = row.ordinal + 1;
-                }
+            let Some(row) = self.rows.pop_front_if(|row| row.delivered) else { return };
+            self.oldest += 1;
+            self.window_bytes -= row.bytes;
+            if let Some(transaction) = self.transactions.front_mut() {
+                transaction.settled = row.ordinal + 1;
             }
         }
     }

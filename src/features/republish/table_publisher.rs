@@ -345,9 +345,7 @@ impl<'a> TablePublisher<'a> {
         tally: &mut RowCounts,
     ) -> TableRowRouting {
         self.rows_read += 1;
-        if self.coming_queues.front().is_some_and(|(first_row, _)| *first_row == self.rows_read)
-            && let Some((_, scope)) = self.coming_queues.pop_front()
-        {
+        if let Some((_, scope)) = self.coming_queues.pop_front_if(|(first_row, _)| *first_row == self.rows_read) {
             queues.hold(scope, StreamPosition::default());
         }
         let id_or = |default: &[u8]| {
@@ -360,8 +358,8 @@ impl<'a> TablePublisher<'a> {
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());
         // The row is published from the parked table after the messages that are ahead of it.
         let parked = if self.rows_read > self.last_wanted {
-            let lacks_receipt = self.missing_receipts.front().is_some_and(|(row, _)| *row == self.rows_read);
-            Some(lacks_receipt.then(|| self.missing_receipts.pop_front()).flatten().map(|(_, parked_as)| parked_as))
+            let missing_receipt = self.missing_receipts.pop_front_if(|(row, _)| *row == self.rows_read);
+            Some(missing_receipt.map(|(_, parked_as)| parked_as))
         } else {
             self.parked_rows.take(&id, || layout.describe(row, router, self.origin))
         };

@@ -178,8 +178,7 @@ impl PendingRecords {
         if let Some(entry) = self.get_mut(ticket) {
             entry.state = RecordState::Settled;
         }
-        while self.entries.front().is_some_and(|entry| entry.state == RecordState::Settled) {
-            self.entries.pop_front();
+        while self.entries.pop_front_if(|entry| entry.state == RecordState::Settled).is_some() {
             self.first_ticket += 1;
         }
     }

@@ -46,8 +46,7 @@ impl<T> TicketMap<T> {
 
     pub(crate) fn remove(&mut self, ticket: usize) -> Option<T> {
         let value = self.entries.get_mut(ticket.checked_sub(self.first_ticket)?)?.take()?;
-        while self.entries.front().is_some_and(Option::is_none) {
-            self.entries.pop_front();
+        while self.entries.pop_front_if(|entry| entry.is_none()).is_some() {
             self.first_ticket += 1;
         }
         Some(*value)

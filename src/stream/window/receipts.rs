@@ -214,8 +214,8 @@ impl ReceiptIssuer {
         let mut last: Option<RowKey> = None;
         let pass_on =
             |key: Option<RowKey>| key.into_iter().zip(&self.queue).for_each(|(key, queue)| queue.set_last_row(key));
-        while self.in_flight.front().is_some_and(|(_, row)| row.is_settled) {
-            if let Some(key) = self.in_flight.pop_front().and_then(|(_, row)| row.key) {
+        while let Some((_, row)) = self.in_flight.pop_front_if(|(_, row)| row.is_settled) {
+            if let Some(key) = row.key {
                 let table = key.columns().table_oid;
                 pass_on(last.replace(key).filter(|earlier| earlier.columns().table_oid != table));
             }
