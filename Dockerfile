@@ -1,6 +1,6 @@
 # The image holds only walpost: it has no shell and no package manager, and runs as any user on a read-only file system.
 # `make packaging` builds it and relays a row with it. Building requires BuildKit (the default since Docker 23) or buildah.
-FROM rust:1.95.0-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 RUN apt-get update \
  && apt-get install -y --no-install-recommends ca-certificates cmake g++ make perl pkg-config \
  && rm -rf /var/lib/apt/lists/*

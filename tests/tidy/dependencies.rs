@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use regex_lite::Regex;
 use serde_json::Value;
 
 use crate::{RepositoryFile, assert_no_violations, root};
@@ -53,7 +54,6 @@ fn every_direct_dependency_is_documented() {
     assert_no_violations(&format!("{DOCUMENT} has a line for each dependency:"), missing.chain(stale).collect());
 }
 
-/// Later series refuse a broker whose certificate names its host only as the common name, as `keytool` writes it.
 /// That feature lets another process stop the relay, so no build may get it without asking for it.
 #[test]
 fn the_test_channel_is_compiled_only_with_the_feature_simulation() {
@@ -65,6 +65,7 @@ fn the_test_channel_is_compiled_only_with_the_feature_simulation() {
     assert!(module.contains("#[cfg(feature = \"simulation\")]\nmod socket;"), "{module}");
 }
 
+/// Later series refuse a broker whose certificate names its host only as the common name, as `keytool` writes it.
 #[test]
 fn the_packages_contain_openssl_4_0() {
     let lock = toml("Cargo.lock");
@@ -72,4 +73,19 @@ fn the_packages_contain_openssl_4_0() {
     let source = packages.find(|package| package["name"].as_str() == Some("openssl-src")).expect("OpenSSL's source");
     let version = source["version"].as_str().expect("a version");
     assert!(version.contains("+4.0."), "openssl-src is {version}; see {DOCUMENT}");
+}
+
+/// Cargo.toml states the version. The scripts and workflows read it there, and the other files repeat it.
+#[test]
+fn every_copy_of_the_rust_version_is_the_required_one() {
+    let required = env!("CARGO_PKG_RUST_VERSION");
+    let printed = Command::new(root().join("scripts/rust-version")).output().expect("the script").stdout;
+    assert_eq!(String::from_utf8_lossy(&printed).trim(), required);
+
+    let mention = Regex::new(r"(?:Rust |FROM rust:|rust-version = .)([0-9]+\.[0-9]+)").expect("a pattern");
+    for path in ["Dockerfile", "README.md", "docs/install.md", "examples/producers/rust/Cargo.toml"] {
+        let text = RepositoryFile::read(path).text;
+        let versions = BTreeSet::from_iter(mention.captures_iter(&text).map(|found| found[1].to_owned()));
+        assert_eq!(Vec::from_iter(versions), [required], "{path}");
+    }
 }

@@ -11,11 +11,8 @@ fn parse(file: &RepositoryFile) -> Yaml {
 #[test]
 fn jobs_that_build_use_a_fixed_version_of_rust() {
     let action = parse(&RepositoryFile::read(".github/actions/rust/action.yml"));
-    let numbers = |version: &str| Vec::from_iter(version.split('.').map_while(|part| part.parse::<u32>().ok()));
-    let version = numbers(action["runs"]["steps"][0]["env"]["VERSION"].as_str().expect("a version"));
-    assert!(version.len() == 3 && version >= numbers(env!("CARGO_PKG_RUST_VERSION")), "{version:?}");
-    let image = format!("FROM rust:{}.{}.{}-", version[0], version[1], version[2]);
-    assert!(RepositoryFile::read("Dockerfile").text.contains(&image), "the image is built with the Rust that CI tests");
+    let installation = action["runs"]["steps"][0]["run"].as_str().expect("a script");
+    assert!(installation.contains("$(scripts/rust-version)"), "{installation}");
 
     let mut checked = 0;
     for file in files(&[".github/workflows"], &[".yml"]) {

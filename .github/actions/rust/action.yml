@@ -1,13 +1,12 @@
 name: Rust
-description: Installs a fixed version of Rust, so that a new lint in the runner's version cannot block a release.
+description: Installs the version of Rust that Cargo.toml requires, so that a new lint in a later one cannot block a release.
 
 runs:
   using: composite
   steps:
     # Unlike a variable, the default toolchain also applies under .ci/as-root.
     - run: |
-        rustup toolchain install "$VERSION" --profile minimal --component clippy,rustfmt --no-self-update
-        rustup default "$VERSION"
+        version=$(scripts/rust-version)
+        rustup toolchain install "$version" --profile minimal --component clippy,rustfmt --no-self-update
+        rustup default "$version"
       shell: bash
-      env:
-        VERSION: 1.95.0
