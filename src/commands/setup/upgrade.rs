@@ -4,11 +4,12 @@
 use super::{Setup, print};
 use crate::config::{Outbox, Settings};
 use crate::database::catalog::neighbors::LogicalReplicas;
+use crate::database::catalog::setup_plan::SetupStep;
 use crate::database::catalog::{checkpoint, setup_plan};
 use crate::database::encoding::Schema;
 use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
-use crate::postgres::QueryError;
+use crate::postgres::{Client, QueryError};
 
 impl Setup<'_> {
     /// Upgrades an earlier format, and fails if the role cannot use an existing schema. This precedes all other steps,
@@ -26,7 +27,7 @@ impl Setup<'_> {
                 );
             }
             self.warn_about_side_effects(&Outbox::declared(settings)).await?;
-            self.run_step(&setup_plan::schema_upgrade(), None).await?;
+            self.run_step(&upgrade(self.client).await?, None).await?;
         }
         Ok(Schema::read(self.client).await?.require_usable_or_missing()?)
     }
@@ -35,6 +36,13 @@ impl Setup<'_> {
     pub(super) async fn print_upgrade(&mut self, settings: &Settings) -> Fallible {
         self.warn_about_side_effects(&Outbox::declared(settings)).await?;
         print::comment(self.out, "This upgrades the schema walpost. Afterwards, this command prints any other steps.")?;
-        Ok(writeln!(self.out, "{}", setup_plan::schema_upgrade().script())?)
+        Ok(writeln!(self.out, "{}", upgrade(self.client).await?.script())?)
     }
+}
+
+async fn upgrade(client: &Client) -> Result<SetupStep, QueryError> {
+    if Schema::has_format_6(client).await? {
+        return Ok(setup_plan::upgrade_from_format_6());
+    }
+    Ok(setup_plan::schema_upgrade())
 }

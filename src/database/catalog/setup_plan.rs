@@ -367,6 +367,9 @@ pub(crate) fn filter_clause(filter: &str) -> String {
     format!(" WHERE ({filter})")
 }
 
+const FORMAT_7: &str = include_str!("../../../sql/018_format_7.sql");
+const FORMAT_7_PRIVILEGES: &str = include_str!("../../../sql/018_format_7_privileges.sql");
+
 /// Returns the statements that create the tables for cleanup and for the stored mapping. Earlier releases ignore these
 /// tables, so the schema's version stays the same.
 fn added_tables() -> String {
@@ -377,6 +380,7 @@ fn added_tables() -> String {
         include_str!("../../../sql/013_added_columns.sql"),
         include_str!("../../../sql/014_take_overs.sql"),
         include_str!("../../../sql/015_table_lists.sql"),
+        FORMAT_7,
     ];
     files.map(without_comments).join("\n")
 }
@@ -405,9 +409,17 @@ fn schema_creation(privileges: &str) -> String {
 
 /// Returns the step that completes a schema of an earlier release, and gives its roles the privileges on the new tables.
 pub fn schema_upgrade() -> SetupStep {
-    let privileges = without_comments(include_str!("../../../sql/009_receipts_privileges.sql"));
-    let title = "new tables and columns of schema walpost".to_owned();
-    SetupStep::todo(SetupObjectKind::Schema, title, schema_creation(&format!("\n{privileges}")))
+    let privileges = [include_str!("../../../sql/009_receipts_privileges.sql"), FORMAT_7_PRIVILEGES];
+    upgrade_step(schema_creation(&format!("\n{}", privileges.map(without_comments).join("\n"))))
+}
+
+/// Like [`schema_upgrade`], for a schema of format 6. The privileges on its tables stay as they are.
+pub(crate) fn upgrade_from_format_6() -> SetupStep {
+    upgrade_step([FORMAT_7, FORMAT_7_PRIVILEGES].map(without_comments).join("\n"))
+}
+
+fn upgrade_step(sql: String) -> SetupStep {
+    SetupStep::todo(SetupObjectKind::Schema, "new tables and columns of schema walpost".to_owned(), sql)
 }
 
 /// Returns the table's entry in a publication, with a column list if one is given and the server supports it.

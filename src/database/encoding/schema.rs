@@ -8,8 +8,10 @@ use crate::postgres::{Client, QueryError, grants_command, query};
 const WHAT: &str = "the tables of schema walpost";
 const READ_AND_WRITE: &str = "SELECT INSERT UPDATE DELETE";
 
-/// The tables of format 6. Each has the columns that an earlier format lacks, and the privileges that a relay needs.
-const TABLES: &[(&str, &str, &str)] = &[
+/// A table, the columns of it that an earlier format lacks, and the privileges that a relay needs.
+type WantedTable = (&'static str, &'static str, &'static str);
+
+const FORMAT_6: &[WantedTable] = &[
     ("checkpoint", "leader_status notes", READ_AND_WRITE),
     ("schema_version", "", "SELECT"),
     ("parked_messages", "row_identity", READ_AND_WRITE),
@@ -23,12 +25,13 @@ const TABLES: &[(&str, &str, &str)] = &[
     ("joining_rows", "", ""),
     ("last_rows", "", READ_AND_WRITE),
 ];
+const ADDED_BY_FORMAT_7: &[WantedTable] = &[("checkpoint", "server_started_at", ""), ("topics", "", READ_AND_WRITE)];
 
 /// The state of the schema `walpost`, for the role that has read it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Schema {
     Missing,
-    /// A table or a column is missing, as in the formats of releases 0.1.0 and 0.2.0.
+    /// A table or a column is missing, as in the formats of earlier releases.
     Outdated,
     /// The role lacks `USAGE` on the schema.
     Hidden,
@@ -45,15 +48,24 @@ type FoundTable = (String, bool, bool, Vec<String>);
 
 impl Schema {
     pub async fn read(client: &Client) -> Result<Schema, QueryError> {
-        let names = Vec::from_iter(TABLES.iter().map(|table| table.0));
-        let columns = Vec::from_iter(TABLES.iter().map(|table| table.1));
-        let privileges = Vec::from_iter(TABLES.iter().map(|table| table.2));
+        Schema::read_tables(client, &[FORMAT_6, ADDED_BY_FORMAT_7].concat()).await
+    }
+
+    /// Returns whether an outdated schema lacks only the additions of format 7.
+    pub(crate) async fn has_format_6(client: &Client) -> Result<bool, QueryError> {
+        Ok(!matches!(Schema::read_tables(client, FORMAT_6).await?, Schema::Missing | Schema::Outdated))
+    }
+
+    async fn read_tables(client: &Client, tables: &[WantedTable]) -> Result<Schema, QueryError> {
+        let names = Vec::from_iter(tables.iter().map(|table| table.0));
+        let columns = Vec::from_iter(tables.iter().map(|table| table.1));
+        let privileges = Vec::from_iter(tables.iter().map(|table| table.2));
         let catalogs = query::read(client, WHAT);
         let found: Vec<FoundTable> = catalogs.all(statement!(schema, tables), &[&names, &columns, &privileges]).await?;
         if !found.iter().any(|(name, ..)| name == "checkpoint") {
             return Ok(Schema::Missing);
         }
-        if found.len() < TABLES.len() || found.iter().any(|(_, has_columns, ..)| !has_columns) {
+        if found.len() < tables.len() || found.iter().any(|(_, has_columns, ..)| !has_columns) {
             return Ok(Schema::Outdated);
         }
         for (table, _, has_usage, privileges) in found {
@@ -129,11 +141,11 @@ mod tests {
     use super::*;
     use crate::database::encoding::released;
 
-    /// Otherwise, every installation would have to run `walpost setup` before it is updated.
+    /// Otherwise, the upgrade would run the scripts of the earlier formats again, and repeat their grants.
     #[test]
-    fn the_check_requires_nothing_that_format_6_lacks() {
+    fn the_released_format_6_is_recognized() {
         let released = Vec::from_iter(released::values("format_6")[0].text.split(' '));
-        for (table, columns, _) in TABLES {
+        for (table, columns, _) in FORMAT_6 {
             assert!(released.contains(table), "{table}");
             for column in columns.split_whitespace() {
                 assert!(released.contains(&format!("{table}.{column}").as_str()), "{table}.{column}");

@@ -119,7 +119,7 @@ fn the_printed_migration_runs_in_a_transaction_after_a_reset_and_in_a_test_datab
         test.sql.execute(&migration);
     }
     assert_eq!(test.sql.value("select string_agg(tablename, ' ') from pg_publication_tables"), "outbox_messages");
-    assert_eq!(test.sql.value("select version || ' ' || format from walpost.schema_version"), "2 6");
+    assert_eq!(test.sql.value("select version || ' ' || format from walpost.schema_version"), "2 7");
     assert_eq!(test.sql.number("select count(*) from pg_replication_slots"), 1);
 }
 
