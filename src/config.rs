@@ -59,7 +59,7 @@ pub use login::{TokenMethod, TokenSettings};
 pub use outbox::{Outbox, Table};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use record_settings::{
-    RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse, VanishedSetting,
+    RecordSettings, RecordSettingsState, SettingDifference, SettingsComparison, StoredSettingsUse,
 };
 pub use secret::{Secret, SecretFileError, SecretSource};
 pub use table_list::{ListedTable, TABLES_MAX, TableEntry, TableList, TableOrigin, TableState};

@@ -15,10 +15,6 @@ use super::settings::{self, SETTINGS, Setting};
 use super::{EffectiveSetting, SettingSource, Settings, TableSettings, defaults, tables};
 use crate::names::TablePattern;
 
-mod vanished;
-
-pub use vanished::VanishedSetting;
-
 const MESSAGES_PREFIX: &str = "messages.prefix";
 /// The settings that decide a record or its destination, as keys or prefixes of keys.
 const DECIDING: [&str; 7] =
@@ -189,6 +185,11 @@ impl RecordSettings {
             Some(serde_json::json!(defaults::default_value(settings::find(key)?, &settings)?))
         };
         given.cloned().or_else(default).filter(|value| !equals_unset(key, value))
+    }
+
+    /// Returns the prefix of the logical messages that these settings relay.
+    pub fn messages_prefix(&self) -> Option<Value> {
+        self.effective(None, MESSAGES_PREFIX)
     }
 
     /// Leaves a setting out.

@@ -1,22 +1,18 @@
-//! Finds the settings for records that the previous relay had and that a starting relay lacks. A changed value is a
-//! decision, whereas a missing one usually means that the process was started without its configuration.
+//! Refuses a relay that was evidently started without its configuration, or that would miss events without a former
+//! setting. Any other difference from the previous relay is the operator's choice, such as a rollback.
 
-use std::sync::Arc;
-
+use super::ProgressWhenCheckFailed;
 use super::settings::{DefinitionRow, StoredSettings, definitions, find};
-use super::{ProgressWhenCheckFailed, WHAT, apply};
-use crate::config::{InferredColumn, NO_COLUMN, RecordSettings, Settings, StoredSettingsUse, Table, VanishedSetting};
-use crate::database::catalog::{TableFacts, columns};
+use crate::config::{InferredColumn, NO_COLUMN, SettingDifference, Settings, StoredSettingsUse};
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::Field;
 use crate::names::quote_ident;
 use crate::postgres::Client;
-use crate::postgres::query::{self, Json, QueryError};
+use crate::postgres::query::{Json, QueryError};
 
 /// The number of settings that a diagnosis names.
 const SHOWN: usize = 5;
 
-/// Returns a diagnosis if a relay with these settings would return to a default without being told to.
+/// Returns a diagnosis if a relay with these settings must not follow the one that has stored its own.
 pub(crate) async fn vanished_settings(client: &Client, settings: &Settings) -> Result<Option<Diagnosis>, QueryError> {
     // A command takes the settings that it lacks from the stored ones.
     if settings.record_settings.stored_use == StoredSettingsUse::Follow {
@@ -32,16 +28,53 @@ pub(crate) async fn vanished_settings(client: &Client, settings: &Settings) -> R
     if definition.refusals.values().any(|when| *when == ProgressWhenCheckFailed::BeforeAnyRecord) {
         return Ok(None);
     }
-    let mut vanished = settings.vanished_since(&stored.settings);
-    if vanished.iter().any(VanishedSetting::is_detected)
-        && detects_same_columns(client, settings, &stored.settings).await?
-    {
-        vanished.retain(|setting| !setting.is_detected());
-    }
     if returns_to_default_table(client, settings, table, oid).await? {
-        vanished.insert(0, VanishedSetting::table(table, &settings.main.name));
+        let default = &settings.main.name;
+        return Ok(Some(Diagnosis::new(
+            format!(
+                "settings of {} are missing, so walpost would read another table: postgres.table was {table:?}",
+                stored.author()
+            ),
+            format!("{START_CONFIGURED}. To change the table, set postgres.table = {default:?}"),
+        )));
     }
-    Ok((!vanished.is_empty()).then(|| diagnosis(stored, &vanished)))
+    Ok(dropped_messages(settings, stored).or_else(|| missing_configuration(settings, stored)))
+}
+
+const START_CONFIGURED: &str = "start walpost with the relay's configuration (-c FILE, or its variables)";
+
+/// A logical message is in no table, so one that the relay has passed over cannot be published later.
+fn dropped_messages(settings: &Settings, stored: &StoredSettings) -> Option<Diagnosis> {
+    let prefix = stored.settings.messages_prefix()?;
+    if settings.record_settings.own.is_given("messages.prefix") {
+        return None;
+    }
+    Some(Diagnosis::new(
+        format!(
+            "settings of {} are missing, so the events in logical messages would be lost: messages.prefix was {prefix}",
+            stored.author()
+        ),
+        format!("{START_CONFIGURED}. If the application emits no more messages, set messages.prefix = \"\""),
+    ))
+}
+
+/// A process that has only the addresses of the servers was probably started in an operator's shell.
+fn missing_configuration(settings: &Settings, stored: &StoredSettings) -> Option<Diagnosis> {
+    if settings.record_settings.is_configured {
+        return None;
+    }
+    let changes = settings.changes_since(&stored.settings);
+    if changes.is_empty() {
+        return None;
+    }
+    let listed = Vec::from_iter(changes.iter().take(SHOWN).map(SettingDifference::as_change)).join(", ");
+    Some(Diagnosis::new(
+        format!(
+            "settings of {} are missing, so events would go to other topics or have another form: {listed}",
+            stored.author()
+        ),
+        format!("{START_CONFIGURED}. To return to the defaults, start it once with an empty file (-c /dev/null)"),
+    ))
 }
 
 /// Returns a diagnosis if `setup` would forget a column that the relay reads although its setting is empty.
@@ -91,53 +124,4 @@ async fn returns_to_default_table(
         return Ok(false);
     }
     Ok(find(client, &settings.main.name).await?.is_some_and(|table| table.oid != stored_oid))
-}
-
-/// Returns whether each table is mapped in the same way with and without the stored settings.
-async fn detects_same_columns(client: &Client, own: &Settings, stored: &RecordSettings) -> Result<bool, QueryError> {
-    let completed = own.completed_with(stored).map_err(|error| query::read(client, WHAT).unreadable(error))?;
-    let former_tables = apply(client, &completed).await?.tables();
-    let mut own = own.clone();
-    Arc::make_mut(&mut own.record_settings).stored_use = StoredSettingsUse::Replace;
-    for table in apply(client, &own).await?.sample_tables() {
-        let Some(former) = former_tables.iter().find(|former| former.own.name == table.own.name) else { continue };
-        let Some(facts) = find(client, &table.own.name).await? else { continue };
-        // A setting has to go once its column has been dropped or renamed.
-        let Some(before) = read_columns(former, &facts) else { continue };
-        if read_columns(&table, &facts) != Some(before) {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-/// Lists what walpost reads for each field, followed by the published mark.
-fn read_columns(table: &Table, facts: &TableFacts) -> Option<Vec<Vec<String>>> {
-    let mapping = columns::mapping(table, facts).ok()?;
-    let names = |field| {
-        let readers = mapping.found(field).into_iter().flat_map(|found| found.alternatives());
-        readers.map(|reader| reader.name().to_string()).collect()
-    };
-    let mark = Vec::from_iter(mapping.mark().map(|mark| mark.value.clone()));
-    Some(Field::ALL.into_iter().map(names).chain([mark]).collect())
-}
-
-fn diagnosis(stored: &StoredSettings, vanished: &[VanishedSetting]) -> Diagnosis {
-    let list = |text: fn(&VanishedSetting) -> String| Vec::from_iter(vanished.iter().take(SHOWN).map(text)).join(", ");
-    let more = match vanished.len().saturating_sub(SHOWN) {
-        0 => String::new(),
-        count => format!(", and {count} more"),
-    };
-    Diagnosis::new(
-        format!(
-            "settings of {} are missing, so events would go to other topics or have another form: {}{more}",
-            stored.author(),
-            list(VanishedSetting::former_value)
-        ),
-        format!(
-            "start walpost with the relay's configuration (-c FILE, or its variables). To give a setting up, write its \
-             new value explicitly: {}",
-            list(VanishedSetting::explicit_value)
-        ),
-    )
 }
