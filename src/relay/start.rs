@@ -260,7 +260,7 @@ impl SessionStarter {
         if let Some(holder) = inspection.slot_holder() {
             // The other relay performs the first run, including the topic checks.
             self.topic_gate = None;
-            self.become_standby(&control).await?;
+            self.become_standby(control).await?;
             return Err(slot_in_use(&postgres.slot, &holder));
         }
         // A leader reserves the slot before it releases it, so this check must follow the inspection. A reservation

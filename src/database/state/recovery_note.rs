@@ -36,7 +36,7 @@ pub struct RecoveryNote {
     /// The cause and the number of the automatic recoveries that have begun since then. A temporary failure resets
     /// the number.
     pub attempts: Option<(RecoveryCause, u32)>,
-    /// The hosts of that relay, or `None` if its release stored only their digest. An empty list accepts every host.
+    /// The hosts of that relay and its standbys, or `None` if its release stored only their digest. An empty list accepts every host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hosts: Option<Vec<String>>,
 }

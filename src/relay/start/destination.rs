@@ -1,6 +1,7 @@
-//! Keeps a relay from publishing where it should not: from a copy of the database, or without its predecessor's settings.
+//! Keeps a relay from publishing where it should not: from a copy of the database, or without its configuration.
 
 use super::{SessionStarter, StartBlocked};
+use crate::database::encoding;
 use crate::database::state::{definition, hosts};
 use crate::postgres::{Client, ConnectError};
 
@@ -15,9 +16,12 @@ impl SessionStarter {
         if let Some(problem) = hosts::possible_copy(client, &self.outbox.postgres.slot, &own).await? {
             return Err(StartBlocked::Misconfigured(problem));
         }
-        match definition::vanished_settings(client, &self.outbox).await? {
-            Some(problem) => Err(StartBlocked::Misconfigured(problem)),
-            None => Ok(()),
+        if let Some(problem) = definition::vanished_settings(client, &self.outbox).await? {
+            return Err(StartBlocked::Misconfigured(problem));
         }
+        if encoding::is_set_up(client).await? {
+            hosts::add(client, &self.outbox.postgres.slot, &own.names).await?;
+        }
+        Ok(())
     }
 }

@@ -20,11 +20,14 @@ const INSPECT_EVERY: Duration = Duration::from_secs(60);
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 impl SessionStarter {
-    /// Follows a full inspection that has found another relay streaming.
-    pub(super) async fn become_standby(&mut self, client: &SqlSession) -> Result<(), QueryError> {
+    /// Follows a full inspection that has found another relay streaming. The session is kept, because it shows that
+    /// this relay's hosts are in use.
+    pub(super) async fn become_standby(&mut self, session: SqlSession) -> Result<(), QueryError> {
+        let client = &session;
         query::within(Watches::read(client, &self.outbox).await?.announce(client, &self.outbox)).await?;
         self.leader_status = leader::read(client, &self.outbox.postgres.slot).await?;
         self.standby_since = Some(Instant::now());
+        self.standby_session = self.leader_status.is_some().then_some(session);
         Ok(())
     }
 
