@@ -40,6 +40,7 @@ mod repeated_failure;
 pub(crate) mod first_start;
 pub(crate) mod recovery;
 mod slot_watch;
+mod slow_start;
 pub(crate) mod start;
 pub(crate) mod development;
 
@@ -166,6 +167,7 @@ impl Relay {
                 biased;
                 () = self.shutdown.asked() => return Ok(RunOutcome::Stopped),
                 started = alive(&self.telemetry, self.starter.start(cluster.as_deref())) => started,
+                never = slow_start::explain(&connector, &telemetry) => match never {},
             };
             if let Some(slot) = self.starter.take_slot_facts() {
                 session::show_slot(&self.telemetry, slot.as_ref());

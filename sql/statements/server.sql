@@ -96,6 +96,14 @@ WHERE s.slot_type = 'physical'
    -- A WAL sender with a database is logical, even before it has a slot. Every role can see the database.
    OR s.slot_name IS NULL AND NOT EXISTS (SELECT FROM pg_stat_activity a WHERE a.pid = r.pid AND a.datid IS NOT NULL)
 
+-- name: blocking_process
+-- Returns a process for whose lock a session of this database with the application name $1 has waited for seconds.
+SELECT blocker FROM (
+    SELECT pid FROM pg_stat_activity
+    WHERE application_name = $1::text AND datname = current_database() AND wait_event_type = 'Lock'
+      AND query_start < clock_timestamp() - interval '5 s' LIMIT 1) waiting, unnest(pg_blocking_pids(pid)) blocker
+WHERE blocker <> 0 LIMIT 1
+
 -- name: synchronous_standbys
 -- Returns synchronous_standby_names, the connected standbys that this role can see, and whether a commit has been
 -- waiting for several seconds. If the setting is empty, no view is read.
