@@ -1,6 +1,5 @@
 package shop;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
 import io.micrometer.tracing.Tracer;
 import io.micrometer.tracing.propagation.Propagator;
 import jakarta.persistence.EntityManager;
@@ -10,17 +9,18 @@ import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.stereotype.Component;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import tools.jackson.databind.json.JsonMapper;
 
 /** Writes events in the caller's transaction. Copy this class into your application. */
 @Component
 public class Outbox {
     private final EntityManager entities;
     private final JdbcClient jdbc;
-    private final ObjectMapper mapper;
+    private final JsonMapper mapper;
     private final Tracer tracer;
     private final Propagator propagator;
 
-    Outbox(EntityManager entities, JdbcClient jdbc, ObjectMapper mapper, Tracer tracer, Propagator propagator) {
+    Outbox(EntityManager entities, JdbcClient jdbc, JsonMapper mapper, Tracer tracer, Propagator propagator) {
         this.entities = entities;
         this.jdbc = jdbc;
         this.mapper = mapper;
@@ -48,6 +48,6 @@ public class Outbox {
     }
 
     private String json(Object value) {
-        return mapper.valueToTree(value).toString();
+        return mapper.writeValueAsString(value);
     }
 }
