@@ -84,13 +84,14 @@ def decode_with_registry(reader: Reader, python: Path, registry: Path) -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    [runner] = registry.glob("*-runner.jar")
-    command = [*JAVA, "-Dquarkus.http.host=127.0.0.1", f"-Dquarkus.http.port={port}", "-jar", str(runner)]
+    # The management interface would listen on port 9000 of every address.
+    listeners = ["http.host=127.0.0.1", f"http.port={port}", "management.host=127.0.0.1", "management.port=0"]
+    command = [*JAVA, *(f"-Dquarkus.{setting}" for setting in listeners), "-jar", str(registry / "quarkus-run.jar")]
     # The registry would take variables such as KAFKA_BOOTSTRAP_SERVERS as its own settings.
     server = subprocess.Popen(command, cwd=reader.directory, env={"PATH": os.environ["PATH"]})
     reader.cleanup.callback(server.wait)
     reader.cleanup.callback(server.kill)
-    url = reader.environment["REGISTRY_URL"] = f"http://127.0.0.1:{port}/apis/ccompat/v6"
+    url = reader.environment["REGISTRY_URL"] = f"http://127.0.0.1:{port}/apis/ccompat/v7"
     wait_for("the schema registry", lambda: answers(f"{url}/subjects"))
     for case in ["serializer_output", "json_schema", "bare_avro"]:
         reader.environment["WALPOST_SLOT"] = f"{reader.name}_{case}"

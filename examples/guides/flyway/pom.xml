@@ -4,10 +4,17 @@
   <artifactId>migrations</artifactId>
   <version>1</version>
   <properties>
-    <flywayRelease>11.8.2</flywayRelease>
+    <maven.compiler.release>25</maven.compiler.release>
+    <flywayRelease>13.15.0</flywayRelease>
   </properties>
   <build>
     <plugins>
+      <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <executions><execution><goals><goal>enforce</goal></goals></execution></executions>
+        <configuration><rules><requireMavenVersion><version>3.10</version></requireMavenVersion></rules></configuration>
+      </plugin>
       <plugin>
         <groupId>org.flywaydb</groupId>
         <artifactId>flyway-maven-plugin</artifactId>
@@ -21,7 +28,7 @@
           <dependency>
             <groupId>org.postgresql</groupId>
             <artifactId>postgresql</artifactId>
-            <version>42.7.11</version>
+            <version>42.7.15</version>
           </dependency>
         </dependencies>
       </plugin>
