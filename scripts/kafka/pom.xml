@@ -4,10 +4,11 @@
   <artifactId>kafka</artifactId>
   <version>1</version>
   <packaging>pom</packaging>
-  <!-- One Apache Kafka broker with its command-line tools, from the published jars. -->
+  <!-- One Apache Kafka broker with its command-line tools, from the published jars. This file compiles nothing
+       and sets no version of Java or Maven, so that `make demo` works with those of a distribution. -->
   <properties>
-    <kafka.version>4.3.1</kafka.version>
-    <log4j.version>2.24.3</log4j.version>
+    <kafka.version>4.3.2</kafka.version>
+    <log4j.version>2.26.1</log4j.version>
   </properties>
   <dependencies>
     <dependency>
