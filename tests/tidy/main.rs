@@ -2,8 +2,8 @@
 //!
 //! `imports` checks the direction of imports, `sources` the source files, `docs` the commands and paths in the
 //! documents, `cases` and `schedule` the names of tests in other files, `chart` and `compose` the deployment files,
-//! `monitoring` the alert rules and the dashboard, `benchmark` the places of its tables in the manual, and
-//! `dependencies` the reason for each crate.
+//! `monitoring` the alert rules and the dashboard, `benchmark` the places of its tables in the manual,
+//! `dependencies` the reason for each crate, and `toolchains` the versions of the examples' languages.
 
 mod benchmark;
 mod cases;
@@ -15,6 +15,7 @@ mod imports;
 mod monitoring;
 mod schedule;
 mod sources;
+mod toolchains;
 mod workflows;
 
 use std::fs;
