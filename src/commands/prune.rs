@@ -174,7 +174,7 @@ impl PruneArgs {
         if names_rows(criteria) && self.selection.older_than.is_none() && criteria.until.is_none() {
             writeln!(console, "prune.older_than keeps the rows of the last {age}; --older-than 0s deletes them too")?;
         }
-        if let left @ 1.. = kept.with_evidence {
+        if let left @ 1.. = kept.with_evidence.saturating_sub(cleaner.rejected.count() as u64) {
             writeln!(console, "{left} more were locked or have just become due, and are left for the next run")?;
         }
         if self.yes { self.explain(&kept, console) } else { Ok(()) }
@@ -233,6 +233,9 @@ impl PruneArgs {
             }
         }
         progress.finish_and_clear();
+        if let Some(rejections) = cleaner.rejections(session).await? {
+            tracing::warn!("{rejections}");
+        }
         Ok(deleted)
     }
 

@@ -26,6 +26,7 @@ use crate::status::{ProcessStatus, State};
 
 mod jobs;
 pub(crate) mod partitions;
+mod rejections;
 mod schedule;
 mod tables;
 mod turns;

@@ -9,6 +9,7 @@ mod identity;
 mod interval;
 mod locks;
 mod privileges;
+mod rejected_rows;
 pub(crate) mod ring;
 mod stored_settings;
 mod unpublished_rows;

@@ -244,11 +244,8 @@ impl Cleaner {
         params: Params<'_>,
     ) -> Result<u64, QueryError> {
         let table = self.outbox.table.sql();
-        let filled = |is_unlocked: &str| {
-            let words = [&evidence.words()[..], &[("is_unlocked", is_unlocked)]].concat();
-            self.sweep_sql(statement, &words)
-        };
-        let (transaction, changed) = self.begin_change(client, filled, params).await?;
+        let filled = |words: &[(&str, &str)]| self.sweep_sql(statement, &[words, &evidence.words()].concat());
+        let (transaction, changed) = self.begin_change(client, &filled, params).await?;
         query::to(client, self.mode.verb(), &table).commit(transaction).await?;
         Ok(changed)
     }

@@ -165,30 +165,30 @@ async fn apply(
     if let Some((has_key, witness)) = has_key.zip(outbox.witness(&receipts[0].witness_columns)) {
         let words = [("has_key", &*has_key), ("row_witness", &witness), ("outbox_messages", &table)];
         let has_receipt = fill(statement!(cleanup, has_receipt), &words);
-        let sql = |statement: &str, is_unlocked: &str| {
-            let words = [&words[..], &[("has_receipt", &*has_receipt), ("is_unlocked", is_unlocked)]].concat();
+        let sql = |statement: &str, more: &[(&str, &str)]| {
+            let words = [more, &words, &[("has_receipt", &*has_receipt)]].concat();
             let unchanged = [("is_candidate", "true"), ("is_due", "false"), ("row_created_at", "now()")];
             cleaner.map_or_else(|| fill(statement, &[&words[..], &unchanged].concat()), |it| it.sql(statement, &words))
         };
-        let are_young = || sql(statement!(cleanup, are_young), "");
+        let are_young = || sql(statement!(cleanup, are_young), &[]);
         let samples = Vec::from_iter([&witnesses].into_iter().chain(&key_columns).map(|values| sample(values)));
         let samples: Vec<&dyn Param> = samples.iter().map(|array| array as _).collect();
         if scan.is_sampling && rows.one_with(BY_INDEX, &are_young(), &samples).await? {
             return Ok(AppliedRows { remaining: witnesses.len(), ..AppliedRows::default() });
         }
-        let change = |is_unlocked: &str| sql(statement!(cleanup, by_receipt), is_unlocked);
+        let change = |words: &[(&str, &str)]| sql(statement!(cleanup, by_receipt), words);
         match cleaner {
-            Some(cleaner) => (transaction, changed) = cleaner.begin_change(client, change, &params).await?,
+            Some(cleaner) => (transaction, changed) = cleaner.begin_change(client, &change, &params).await?,
             None => transaction = rows.begin(BY_INDEX).await?,
         }
         if changed < witnesses.len() as u64 || !outbox.identity.is_unique {
-            remaining.extend(rows.all::<Vec<u8>>(&sql(statement!(cleanup, remaining), ""), &params).await?);
+            remaining.extend(rows.all::<Vec<u8>>(&sql(statement!(cleanup, remaining), &[]), &params).await?);
         }
         if mode == Some(CleanupMode::Mark) && changed + (remaining.len() as u64) < witnesses.len() as u64 {
             let is_recent =
                 scan.marks_since.map_or("true".to_owned(), |id| format!("age(xmin) <= age('{id}'::xid8::xid)"));
             let statement = fill(statement!(cleanup, marked), &[("is_recent", &is_recent)]);
-            let marked: i64 = rows.one(&sql(&statement, ""), &params).await?;
+            let marked: i64 = rows.one(&sql(&statement, &[]), &params).await?;
             marked_before = marked.unsigned_abs().saturating_sub(changed);
         }
         // No polling relay has read walpost's own table.

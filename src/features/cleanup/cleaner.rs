@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::rejections::{RejectedRows, is_rejection};
 use crate::config::Table;
 use crate::database::catalog::row_moves::new_rows_are_marked;
 use crate::database::catalog::{self, RowAccessKind, TableFacts};
@@ -25,6 +26,9 @@ use crate::units::counted;
 /// Cleanup holds row locks, so it must give up a wait long before Postgres would look for a deadlock.
 const ROW_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '50ms'";
 
+/// Builds a statement that marks or deletes rows. It receives `is_unlocked`, and any other words that take precedence.
+pub(super) type ChangeStatement<'a> = &'a (dyn Fn(&[(&str, &str)]) -> String + Sync);
+
 /// The table or the settings lack something that cleanup requires.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
@@ -42,6 +46,7 @@ pub struct Cleaner {
     pub mode: CleanupMode,
     /// The values of the placeholders in `cleanup.sql`.
     words: Vec<(&'static str, String)>,
+    pub(crate) rejected: RejectedRows,
 }
 
 /// The numbers of rows that are due for cleanup, grouped by whether they have evidence and, if not, why.
@@ -139,7 +144,7 @@ impl Cleaner {
             ("is_due", due),
             ("clean_rows", action),
         ];
-        Ok(Cleaner { outbox: outbox.clone(), mode, words })
+        Ok(Cleaner { outbox: outbox.clone(), mode, words, rejected: RejectedRows::default() })
     }
 
     /// Leaves out the rows that do not meet an SQL condition, both here and in the evidence for a sweep.
@@ -198,18 +203,38 @@ impl Cleaner {
     }
 
     /// Begins a transaction, and runs a statement that marks or deletes rows, except those that other transactions have
-    /// locked. Returns the transaction and the number of rows. `statement` receives `is_unlocked`.
+    /// locked and those that reject the change. Returns the transaction and the number of rows.
     pub(super) async fn begin_change<'c>(
         &self,
         client: &'c Client,
-        statement: impl Fn(&str) -> String,
+        statement: ChangeStatement<'_>,
+        params: Params<'_>,
+    ) -> Result<(Transaction<'c>, u64), QueryError> {
+        match self.try_change(client, statement, &self.rejected.may_be_tried(), params).await {
+            Err(error) if is_rejection(&error) => Box::pin(self.find_rejected(client, statement, params)).await?,
+            outcome => return outcome,
+        }
+        self.try_change(client, statement, &self.rejected.may_be_tried(), params).await
+    }
+
+    /// Like [`Cleaner::begin_change`], for the rows that meet an SQL condition. It fails if one of them is rejected.
+    pub(super) async fn try_change<'c>(
+        &self,
+        client: &'c Client,
+        statement: ChangeStatement<'_>,
+        condition: &str,
         params: Params<'_>,
     ) -> Result<(Transaction<'c>, u64), QueryError> {
         let table = self.outbox.table.sql();
         let rows = query::to(client, self.mode.verb(), &table);
         // EXPLAIN waits for the table's lock before any row is locked. LOCK TABLE would need more privileges.
-        let begin = format!("{BY_INDEX}; EXPLAIN {} WHERE false; {ROW_LOCK_TIMEOUT}", self.sql("clean_rows", &[]));
-        let with_locker = |statuses| statement(&fill(statement!(cleanup, is_unlocked), &[("statuses", statuses)]));
+        let explain = format!("EXPLAIN {} WHERE false", self.sql("clean_rows", &[]));
+        // A deferred constraint must reject its row before the commit.
+        let begin = format!("{BY_INDEX}; {explain}; {ROW_LOCK_TIMEOUT}; SET CONSTRAINTS ALL IMMEDIATE");
+        let with_locker = |statuses| {
+            let is_unlocked = fill(statement!(cleanup, is_unlocked), &[("statuses", statuses)]);
+            statement(&[("is_unlocked", &format!("{condition} AND {is_unlocked}"))])
+        };
         let mut transaction = rows.begin(&begin).await?;
         let changed = match rows.execute(&with_locker("'aborted', 'committed', 'unknown'"), params).await {
             // A lock went unnoticed. The rows that this attempt has changed are known to be free after its rollback.

@@ -9,10 +9,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::PASS_EVERY;
 use super::jobs::{AfterPublishJob, JobContext, PruneJob};
+use super::rejections::RejectedRows;
 use super::turns::{SharedSession, TableCall, Turn};
 use crate::config::Table;
 use crate::database::catalog::RelationKind;
 use crate::database::state::definition;
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::cleanup::by_receipts;
 use crate::features::cleanup::cleaner::{self, Cleaner};
@@ -49,6 +51,11 @@ pub(super) struct TableWorker {
     last_pass: Shutdown,
     after_publish: AfterPublishJob,
     prune: PruneJob,
+    /// The rows that the two jobs could not change, which outlast the cleaners of one inspection.
+    rejected_after_publish: RejectedRows,
+    rejected_pruning: RejectedRows,
+    /// The description of those rows that was last logged.
+    named_rejections: Option<Diagnosis>,
     /// The time at which the worker next needs the connection.
     resume_at: Instant,
     /// This is `None` once the worker has ended. The inner value keeps `run --until-caught-up` waiting.
@@ -95,6 +102,9 @@ impl TableWorker {
             last_pass,
             after_publish: AfterPublishJob::default(),
             prune: PruneJob::default(),
+            rejected_after_publish: RejectedRows::default(),
+            rejected_pruning: RejectedRows::default(),
+            named_rejections: None,
             resume_at: Instant::now(),
             running: Some(running),
             has_named_index: false,
@@ -292,13 +302,30 @@ impl TableWorker {
             self.prune.run(&context, table.prune.as_ref()).await.map_err(with_grant_remedy)?;
         }
         if !self.modes.is_empty() {
-            self.status.cleanup.set_failure(name, self.prune.overdue.as_ref().map(ToString::to_string));
+            self.report_kept_rows(session, &table).await?;
         }
         self.is_retrying_quietly = false;
         if self.warned.take().is_some() {
             tracing::info!("marking or deleting published rows has resumed");
         }
         Ok(table)
+    }
+
+    /// Reports the rows and the partitions that a successful pass has had to keep.
+    async fn report_kept_rows(&mut self, session: &SqlSession, table: &InspectedTable) -> Fallible {
+        let mut rejections = None;
+        for cleaner in [&table.after_publish, &table.prune].into_iter().flatten() {
+            rejections = rejections.or(cleaner.rejections(session).await?);
+        }
+        if let Some(rejections) = &rejections
+            && self.named_rejections.as_ref() != Some(rejections)
+        {
+            tracing::warn!("{rejections}");
+        }
+        let problem = self.prune.overdue.as_ref().or(rejections.as_ref());
+        self.status.cleanup.set_failure(&self.table.own.name, problem.map(ToString::to_string));
+        self.named_rejections = rejections;
+        Ok(())
     }
 
     async fn inspect(&mut self, session: &SqlSession) -> Fallible<InspectedTable> {
@@ -346,6 +373,12 @@ impl TableWorker {
                 }
                 _ => table.prune = Some(cleaner),
             }
+        }
+        if let Some(cleaner) = &mut table.after_publish {
+            cleaner.rejected = self.rejected_after_publish.clone();
+        }
+        if let Some(cleaner) = &mut table.prune {
+            cleaner.rejected = self.rejected_pruning.clone();
         }
         Ok(table)
     }
