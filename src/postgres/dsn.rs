@@ -17,9 +17,9 @@ pub(super) fn pairs(text: &str) -> Result<KeyValuePairs, ConnectionStringError> 
     if let Some((scheme, rest)) = text.split_once("://")
         && scheme.chars().all(is_in_scheme)
     {
-        // The application may share the URL, and name its driver in it, as in `postgresql+psycopg`.
+        // The application may share the URL, and name its framework or its driver in it, as in `postgresql+psycopg`.
         return match scheme.split('+').next() {
-            Some("postgres" | "postgresql") => url_pairs(rest),
+            Some("postgres" | "postgresql" | "ecto" | "pgsql") => url_pairs(rest),
             _ => Err(ConnectionStringError::Scheme),
         };
     }

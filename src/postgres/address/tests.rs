@@ -64,6 +64,8 @@ fn addresses_are_read_as_libpq_reads_them() {
 fn the_url_of_an_application_may_name_its_driver_its_schema_and_its_pool() {
     for url in [
         "postgresql+psycopg://u@h/d?schema=shop",
+        "ecto://u@h/d?pool_size=10&schema=shop",
+        "pgsql://u@h/d?charset=utf8&schema=shop",
         "postgres://u@h/d?schema=shop&pgbouncer=true&connection_limit=5&pool_timeout=10&socket_timeout=3",
         "postgres://u@h/d?search_path=shop&pool_max_conns=10&statement_cache_size=0",
         "postgresql://u@h/d?serverVersion=16&charset=utf8&pool=5&conn_max_age=600&schema=shop",
