@@ -1,4 +1,4 @@
-//! Debezium in Kafka Connect, which `benches/debezium/fetch` downloads once (150 MB).
+//! Debezium in Kafka Connect, which `benches/debezium/fetch` downloads once (40 MB).
 
 use std::fs;
 use std::path::PathBuf;
