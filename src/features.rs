@@ -13,6 +13,7 @@ pub(crate) mod republish;
 pub(crate) mod shards;
 pub(crate) mod scheduled;
 pub(crate) mod phantoms;
+pub(crate) mod used_topics;
 pub(crate) mod joining;
 pub mod replay;
 pub mod predecessor;

@@ -9,6 +9,7 @@
 //!  admin/       requests about the cluster and its topics
 //!
 //!  cluster      the cluster that every client of a sink must reach
+//!  placement    the topics in use, and the partitions over which their keys are hashed
 //!  refusal      the meaning of each error code, and its remedy
 //!  properties   librdkafka's settings
 //!  timeouts     the time limits of both producers
@@ -39,6 +40,7 @@ mod login;
 pub mod mailbox;
 pub mod metadata;
 pub(crate) mod mock_broker;
+pub(crate) mod placement;
 pub mod properties;
 pub mod reading;
 pub mod refusal;

@@ -127,7 +127,7 @@ impl Relay {
     ) -> Relay {
         let until_caught_up = options.until_caught_up;
         let recovery = options.recovers.then(AutomaticRecovery::default);
-        let starter = SessionStarter::new(outbox.clone(), connector, options, telemetry.clone());
+        let starter = SessionStarter::new(outbox.clone(), connector, options, sink.placements(), telemetry.clone());
         Relay {
             outbox,
             until_caught_up,

@@ -173,6 +173,14 @@ impl Telemetry {
         }
     }
 
+    /// Shows a warning for as long as it has a diagnosis.
+    pub(crate) fn set_warning(&self, kind: WarningKind, diagnosis: Option<Diagnosis>) {
+        match diagnosis {
+            Some(diagnosis) => self.warn(kind, &diagnosis),
+            None => self.lock().warnings.clear(kind),
+        }
+    }
+
     /// Shows a warning that is logged elsewhere. Returns whether it is new.
     pub fn show_warning(&self, kind: WarningKind, diagnosis: &Diagnosis) -> bool {
         self.lock().warnings.raise(kind, diagnosis.clone(), Instant::now())

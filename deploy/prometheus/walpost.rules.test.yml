@@ -191,6 +191,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - {labels: '{alertname="WalpostNoLeader", database="db:5432/shop", slot="walpost"}', value: 1}
+          - {labels: '{alertname="WalpostCannotStart", database="db:5432/shop", slot="walpost", instance="a:9464"}', value: 1}
           - {labels: '{alertname="WalpostSlotLost", database="db:5432/mail", slot="walpost", instance="d:9464", shard="1"}', value: 1}
 
   - name: a relay recovers for ten minutes after a failover, and a new process finds phantoms before its first scrape
@@ -467,6 +468,37 @@ tests:
         eval_time: 26m
         exp_samples: [{labels: '{alertname="WalpostRingStalled"}', value: 1}]
       - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 32m, exp_samples: []}
+
+  - name: a standby is restarted, and later cannot start beside a healthy leader
+    interval: 1m
+    input_series:
+      - *a
+      - *b
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x20"}
+      - {series: 'walpost_leader{job="walpost", instance="b:9464"}', values: "0x20"}
+      - {series: 'walpost_state{job="walpost", instance="b:9464", state="starting"}', values: "0 1 0x7 1x4 0x5"}
+    promql_expr_test:
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 2m, exp_samples: []}
+      - expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="WalpostCannotStart", instance="b:9464"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 17m, exp_samples: []}
+
+  - name: a cluster gets a second broker, and a topic later gets more partitions
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x20"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="single_replica"}', values: "1x4 0x15"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="added_partitions"}', values: "0x7 1x4 0x7"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="WalpostSingleReplica"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{alertname="WalpostAddedPartitions"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 15m, exp_samples: []}
 
   - name: a polling relay returns, and later a connector
     interval: 1m

@@ -11,3 +11,17 @@ UPDATE walpost.checkpoint
 SET notes = coalesce(notes, '{}') || jsonb_build_object($2::text, $4::text::jsonb)
 WHERE slot_name = $1::text AND coalesce(notes -> $2::text, 'null') = $3::text::jsonb
   AND set_config('synchronous_commit', 'local', true) IS NOT NULL
+
+-- name: note_rewind
+-- $1 slot, $2 the epoch in which the WAL has moved back.
+UPDATE walpost.checkpoint
+SET rewound_at = clock_timestamp(), rewound_epoch = $2::int8, rewound_timeline = timeline, rewound_to = confirmed_lsn,
+    rewound_to_time = updated_at
+WHERE slot_name = $1::text AND rewound_epoch IS DISTINCT FROM $2::int8
+  AND set_config('synchronous_commit', 'off', true) IS NOT NULL
+
+-- name: rewinds
+-- Times are Unix milliseconds. $1 the slots.
+SELECT rewound_timeline, rewound_epoch, (extract(epoch FROM rewound_at) * 1000)::int8, rewound_to::text,
+       (extract(epoch FROM rewound_to_time) * 1000)::int8
+FROM walpost.checkpoint WHERE slot_name = ANY ($1::text[]) AND rewound_at IS NOT NULL ORDER BY rewound_to

@@ -122,6 +122,11 @@ SELECT CASE WHEN current_setting('track_commit_timestamp')::bool THEN (
     WHERE id % 4294967296 > 2 AND coalesce(pg_xact_status(id::text::xid8), 'committed') = 'committed' LIMIT 1) IS NOT FALSE
     ELSE false END
 
+-- name: has_updates
+-- Returns whether the server has counted an update of a table. $1 the table's oid.
+WITH RECURSIVE tree AS (SELECT $1::oid AS oid UNION SELECT i.inhrelid FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid)
+SELECT sum(pg_stat_get_tuples_updated(oid)) > 0 FROM tree
+
 -- name: is_earlier
 -- A condition on a row of the outbox. An epoch is the Unix time at which it began.
 row_key < first_id

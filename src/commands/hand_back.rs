@@ -11,6 +11,8 @@
 use std::io::Write;
 use std::sync::Arc;
 
+use tokio::task::spawn_blocking;
+
 use super::teardown::{self, TeardownArgs};
 use super::{Console, relay_settings};
 use crate::config::{OnPoison, Outbox, Settings};
@@ -22,6 +24,8 @@ use crate::database::slot_admin::{CREATION_TIMEOUT, SlotInUseError, inspect, ref
 use crate::database::state::checkpoint::{self, HoldingCommand, LastHolderState};
 use crate::database::state::receipts::BATCH_ROWS;
 use crate::database::state::shard_layout::{self, ShardState};
+use crate::database::state::topics;
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::cleanup::by_horizon::{CleanupScan, RowVersion};
 use crate::features::cleanup::by_receipts::ReceiptScan;
@@ -29,7 +33,9 @@ use crate::features::cleanup::cleaner::{Cleaner, DueRowCounts};
 use crate::features::evidence::HorizonEvidence;
 use crate::features::evidence::mode::CleanupMode;
 use crate::features::shards::{self, copies};
+use crate::features::used_topics;
 use crate::kafka::KafkaSink;
+use crate::kafka::admin::client::AdminClient;
 use crate::message::router::Router;
 use crate::pgoutput::{Column, Relation};
 use crate::postgres::{Connector, SqlSession};
@@ -141,6 +147,7 @@ impl HandBackArgs {
                  {rows}"
             )?;
         }
+        name_moving_keys(session, outbox, console).await?;
         let slot = &outbox.postgres.slot;
         if !self.yes {
             writeln!(
@@ -189,7 +196,10 @@ impl HandBackArgs {
         changed += clean_by_receipts(session, cleaner).await?;
         writeln!(console, "all rows that committed before {end} are in Kafka; {} {cleaned}", counted(changed, "row"))?;
         let left = cleaner.count(session, evidence).await?;
-        if let count @ 1.. = left.with_evidence {
+        if let Some(rejections) = cleaner.rejections(session).await? {
+            writeln!(console, "{}. The polling relay may publish these events again.", rejections.reason)?;
+        }
+        if let count @ 1.. = left.with_evidence.saturating_sub(cleaner.rejected.count() as u64) {
             let reason =
                 format!("{} could not be {cleaned}, probably because of locks", counted(count, "published row"));
             return Err(Failure::new(
@@ -203,6 +213,23 @@ impl HandBackArgs {
         }
         Ok(())
     }
+}
+
+/// The polling relay hashes keys over all partitions, including those that walpost has left unused.
+async fn name_moving_keys(session: &SqlSession, outbox: &Outbox, console: &mut Console<'_>) -> Fallible {
+    let used = topics::read(session, outbox.postgres.outbox_name()).await?;
+    let settings = outbox.settings();
+    // If Kafka is unavailable, the next step reports that.
+    let Ok(Ok(cluster)) = spawn_blocking(move || AdminClient::overview(&settings)).await else { return Ok(()) };
+    if let Some(Diagnosis { reason, .. }) =
+        used_topics::added_partitions(&used_topics::grown(&used, &cluster.partitions))
+    {
+        writeln!(
+            console,
+            "warning: {reason}. The polling relay will move the keys, so let the consumers catch up before it starts."
+        )?;
+    }
+    Ok(())
 }
 
 async fn clean_by_receipts(session: &SqlSession, cleaner: &Cleaner) -> Fallible<u64> {

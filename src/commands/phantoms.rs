@@ -14,7 +14,7 @@ use crate::database::encoding::Schema;
 use crate::database::state::definition;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::phantoms::failovers::{self, PhantomCount};
-use crate::features::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, time_text};
+use crate::features::phantoms::{self, APPLICATION_NAME, FailoverError, NO_NOTES, rewinds, time_text};
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::kafka::reading::phantoms::{PhantomQuery, PhantomSearch, SearchProblem};
 use crate::message::outbox::EscapedText;
@@ -76,6 +76,9 @@ impl PhantomsArgs {
             let reason = format!("the failovers of slot {} are unknown: {NO_NOTES}", history.counting_slot);
             return Err(Failure::new(FailureKind::Configuration, reason, ""));
         };
+        let mut failovers = failovers.clone();
+        failovers.extend(rewinds::read(&client, &history.slots).await?);
+        failovers.sort_by_key(|failover| failover.new.began_ms);
         let mut reports = Vec::new();
         for failover in failovers.iter().rev() {
             let mut report = FailoverReport {
@@ -97,11 +100,14 @@ impl PhantomsArgs {
                 Err(FailoverError::Query(error)) => return Err(error.into()),
                 Err(error @ FailoverError::NoFork(_)) => report.fail(FailureKind::CheckFailed, error.to_string()),
             }
+            if failover.old.timeline == failover.new.timeline && report.error.is_none() && report.count > 0 {
+                report.fail(FailureKind::CheckFailed, rewinds::DOUBT.to_owned());
+            }
             reports.push(report);
         }
         if self.json { print_json(&reports, console) } else { print_text(&reports, console) }?;
         let failure = reports.into_iter().find_map(|report| report.kind.zip(report.error));
-        failure.map_or(Ok(()), |(code, why)| Err(Failure::new(code, format!("the list may be incomplete: {why}"), "")))
+        failure.map_or(Ok(()), |(code, why)| Err(Failure::new(code, format!("the list may be inexact: {why}"), "")))
     }
 }
 
@@ -194,7 +200,11 @@ fn print_text(reports: &[FailoverReport], out: &mut dyn Write) -> io::Result<()>
             None if *count > records.len() as u64 => format!("{found}, of which Kafka still has {}", records.len()),
             None => found,
         };
-        writeln!(out, "Failover of {at}, from timeline {old_timeline} to {new_timeline}{fork}: {found}")?;
+        if old_timeline == new_timeline {
+            writeln!(out, "Restore of {at}, within timeline {old_timeline}{fork}: {found}")?;
+        } else {
+            writeln!(out, "Failover of {at}, from timeline {old_timeline} to {new_timeline}{fork}: {found}")?;
+        }
         for Phantom { token, topic, partition, offset, message_id, event_type, key, .. } in records {
             let [id, kind] = [message_id, event_type].map(|text| text.as_deref().unwrap_or("-"));
             let line = format!("{token}  {topic}[{partition}]@{offset}  id {id}  type {kind}  key {key}");

@@ -12,7 +12,7 @@ use crate::database::state::checkpoint::HoldingCommand;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::joining::added_entries::{self, Acceptor};
 use crate::features::recovery::{
-    self, FilteredRowsPolicy, OperatorChoices, Recovery, RecoveryKind, RecoveryPlan, SlotHandling, Work,
+    FilteredRowsPolicy, OperatorChoices, Recovery, RecoveryKind, RecoveryPlan, SlotHandling, Work,
 };
 use crate::features::shards::{self, copies};
 use crate::kafka::KafkaSink;
@@ -141,7 +141,7 @@ impl RecoveryCommand {
         drop(session);
         for outbox in &shards::each(outbox).await {
             let mut recovery = Recovery::connect(outbox, self.kind).await?;
-            let mut sink = recovery::start_sink(outbox)?;
+            let mut sink = recovery.start_sink().await?;
             let timeout = if self.dry_run { DRY_RUN_KAFKA_TIMEOUT } else { KAFKA_TIMEOUT };
             match recovery.identify_cluster(&mut sink, timeout).await {
                 Err(error) if self.dry_run => {

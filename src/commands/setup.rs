@@ -23,6 +23,7 @@ use crate::message::outbox::{Field, MARK, Mapping};
 use crate::names::{TableName, quote_ident};
 use crate::postgres::Client;
 
+mod added_partitions;
 mod existing_rows;
 mod exposure;
 mod failover;
@@ -92,6 +93,9 @@ pub struct SetupArgs {
     /// Continue without the rows that the slot has missed or that precede it, and print which rows may be missing
     #[arg(long)]
     pub accept_gap: bool,
+    /// Move the keys of these topics, or of all, to the partitions that were added; the relay can keep running
+    #[arg(long, value_name = "TOPIC", num_args = 0.., value_delimiter = ',', conflicts_with_all = added_partitions::OTHER_STEPS)]
+    pub accept_partitions: Option<Vec<String>>,
     /// With --accept-gap, do not ask for confirmation on a terminal
     #[arg(long, requires = "accept_gap")]
     pub yes: bool,
@@ -115,6 +119,9 @@ impl SetupArgs {
     pub async fn run(&self, settings: &Settings, out: &mut Console<'_>) -> Fallible {
         if self.print_schema {
             return Ok(writeln!(out, "{}", setup_plan::whole_schema())?);
+        }
+        if let Some(topics) = &self.accept_partitions {
+            return added_partitions::accept(settings, topics, out).await;
         }
         if self.without_slot {
             return self.print_migration(settings, out).await;

@@ -11,6 +11,7 @@ use crate::connect;
 use crate::database::catalog::{self, TableFacts, lineage, slot, synchronous};
 use crate::database::state::definition;
 use crate::database::state::shard_layout::{self, ShardState};
+use crate::database::state::topics;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::reading::sample;
 use crate::names::TablePattern;
@@ -98,6 +99,8 @@ impl TailArgs {
         let publications = publications(&control, outbox, table).await?;
         let tables = catalog::inspect_tables(&control, control.server_version(), outbox.tables()).await?;
         let tables = KnownTables::published(outbox, &tables);
+        // The command also works before the setup, and without privileges on the schema.
+        let used = topics::read(&control, outbox.postgres.outbox_name()).await.unwrap_or_default();
         let for_kafka = outbox.clone();
         let has_brokers = outbox.kafka.brokers.is_some() && !self.compare;
         let partitions = tokio::task::spawn_blocking(move || {
@@ -118,10 +121,11 @@ impl TailArgs {
             );
             Failure::new(FailureKind::Temporary, reason, "end those transactions, or allow more time with --seconds")
         })??;
+        let partitions = view::with_key_partitions(partitions.await.ok().flatten().unwrap_or_default(), &used);
         let mut tail = TailSession {
             stream,
             decoder: Decoder::with_messages(outbox.messages.prefix.as_deref()),
-            previewer: Previewer::new(outbox, tables, partitions.await.ok().flatten().unwrap_or_default())?,
+            previewer: Previewer::new(outbox, tables, partitions)?,
             place: None,
             confirmed: Lsn::INVALID,
             shown: 0,

@@ -13,6 +13,7 @@ use crate::database::catalog::{Inspection, PublicationFacts};
 use crate::database::encoding::Schema;
 use crate::database::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::database::state::shard_layout::{self, ShardState};
+use crate::database::state::topics;
 use crate::database::state::{checkpoint, definition, interval, pre_slot_rows, receipts, steps};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::cleanup::partitions;
@@ -210,6 +211,7 @@ impl TeardownArgs {
         // The next setup continues the same outbox if the mapping is kept.
         if !self.keep_mapping {
             let _ = waiting_rows::forget(client, outbox_name).await;
+            let _ = topics::forget(client, outbox_name).await;
         }
         let _ = receipts::forget(client, outbox_name, self.keep_mapping).await;
     }

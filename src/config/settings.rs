@@ -290,7 +290,7 @@ pub static SETTINGS: &[Setting] = &[
         choice!(c => c.route.on_moved_keys, OnMovedKeys { "stop" => Stop, "continue" => Continue }),
         "What walpost does if it would send a key to a different partition than the topic's previous producer did. \
          `stop` refuses to publish, and `continue` publishes anyway. walpost checks a sample of the existing records \
-         when you switch to it",
+         when you switch to it. With `continue`, keys also move as soon as a topic gets more partitions",
     )
     .default("stop"),
     Setting::new(

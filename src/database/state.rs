@@ -18,4 +18,5 @@ pub(crate) mod pruning;
 pub mod shards;
 pub mod steps;
 pub(crate) mod table_list;
+pub(crate) mod topics;
 pub mod recovery_note;

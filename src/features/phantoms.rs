@@ -27,6 +27,7 @@ use crate::units::{counted, utc};
 mod query;
 mod topics;
 pub(crate) mod failovers;
+pub(crate) mod rewinds;
 
 pub(crate) use query::{FailoverError, pattern as topic_pattern, query};
 pub(crate) use topics::TopicNoteWriter;

@@ -33,6 +33,7 @@ use crate::database::rows::reader::TableReader;
 use crate::database::slot_admin::{FIRST_PROGRESS, NEXT_PROGRESS};
 use crate::database::state::checkpoint::HoldingCommand;
 use crate::database::state::definition::{self, DefinitionWriter};
+use crate::database::state::topics;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::predecessor::continuity::{self, TopicGate};
@@ -97,9 +98,11 @@ pub(crate) struct Recovery<'a> {
     obstacles: RefCell<obstacles::Obstacles>,
 }
 
-/// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
-pub(crate) fn start_sink(settings: &Settings) -> Fallible<KafkaSink> {
-    Ok(KafkaSink::start(Arc::new(Settings { read_back: false, ..settings.clone() }))?)
+impl Recovery<'_> {
+    /// Starts the sink for a recovery. Read-back is disabled, because a row from the table has no token to look for.
+    pub(crate) async fn start_sink(&self) -> Fallible<KafkaSink> {
+        topics::start_sink(&self.control, Arc::new(Settings { read_back: false, ..Settings::clone(self.outbox) })).await
+    }
 }
 
 impl<'a> Recovery<'a> {

@@ -14,6 +14,7 @@ use crate::kafka::direct::DirectProducer;
 use crate::kafka::librdkafka::Producer;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::MetadataRequest;
+use crate::kafka::placement::Placements;
 use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::reading::read_back::{TailReader, TailRequest};
 use crate::kafka::worker::WorkerHandle;
@@ -88,6 +89,10 @@ impl ClusterClient {
             tails: TailReader::start(settings, cluster.clone(), mailbox.clone())?,
             cluster,
         })
+    }
+
+    pub(super) fn placements(&self) -> Arc<Placements> {
+        self.cluster.placements.clone()
     }
 }
 

@@ -13,6 +13,7 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::admin::replicas::ClusterSize;
 use crate::kafka::direct::FailedAddresses;
 use crate::kafka::ffi;
+use crate::kafka::placement::Placements;
 
 /// A client that has no response after this time also tries the addresses that the brokers have advertised.
 const BOOTSTRAP_WITHIN: Duration = Duration::from_secs(2);
@@ -27,6 +28,7 @@ pub struct KnownCluster {
     /// The advertised addresses of its brokers, separated by commas.
     addresses: Mutex<String>,
     pub(super) size: ClusterSize,
+    pub(super) placements: Arc<Placements>,
     /// This outlives each direct producer, so that its replacement does not repeat a choice that has failed.
     pub(super) failed_addresses: Arc<FailedAddresses>,
 }

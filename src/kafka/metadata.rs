@@ -10,6 +10,7 @@ use rdkafka::metadata::{Metadata, MetadataTopic};
 
 use crate::kafka::cluster;
 use crate::kafka::refusal::TopicProblem;
+use crate::message::router::PartitionCounts;
 
 /// The setting of topics and brokers that lets a replica become the leader although it lacks acknowledged records.
 pub const UNCLEAN_ELECTION: &str = "unclean.leader.election.enable";
@@ -60,6 +61,8 @@ impl ClusterIdentity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
     pub partitions: u32,
+    /// The number of partitions over which keys are hashed. It is lower while added partitions are not accepted.
+    pub key_partitions: u32,
     /// The lowest replication factor of all partitions. It is zero if the broker does not list replicas, like Event
     /// Hubs.
     pub replication: usize,
@@ -76,6 +79,10 @@ impl TopicInfo {
         self.replication != 1
     }
 
+    pub(super) fn counts(&self) -> PartitionCounts {
+        PartitionCounts { all: self.partitions, for_keys: self.key_partitions }
+    }
+
     pub(super) fn named(name: &str, metadata: &Metadata) -> Result<TopicInfo, TopicProblem> {
         TopicInfo::of(metadata.topics().iter().find(|topic| topic.name() == name).ok_or(Code::UnknownTopic)?)
     }
@@ -88,8 +95,10 @@ impl TopicInfo {
         if without_leader(topic).count() == topic.partitions().len() {
             return Err(TopicProblem::new(Code::LeaderNotAvailable, "its partitions have no leader"));
         }
+        let partitions = u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX);
         Ok(TopicInfo {
-            partitions: u32::try_from(topic.partitions().len()).unwrap_or(u32::MAX),
+            partitions,
+            key_partitions: partitions,
             replication: replication(topic),
             max_message_bytes: None,
             min_insync_replicas: None,

@@ -16,12 +16,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::Settings;
+use crate::config::{Partitioner, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::client::{Client, ClusterClient};
 use crate::kafka::login::ConnectionDiagnoser;
 use crate::kafka::mailbox::{DeliveredReport, FailedReport, Mailbox, MailboxContents};
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, UnderMinIsr};
+use crate::kafka::placement::Placements;
 use crate::kafka::timeouts::Timeouts;
 use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex, backoff};
 use crate::message::router::Record;
@@ -83,6 +84,8 @@ pub struct KafkaSink {
     scripted_producer: Option<Box<dyn Fn(Instant) -> bool + Send>>,
     producers: Producers,
     topics: Topics,
+    partitioner: Partitioner,
+    placements: Arc<Placements>,
     deduplication: Deduplication,
     losses: LossWatch,
     /// The number of acknowledged records that were found to be lost since [`KafkaSink::take_lost`].
@@ -118,7 +121,8 @@ impl KafkaSink {
     pub fn start(settings: Arc<Settings>) -> Result<KafkaSink, InvalidKafkaSettings> {
         let mailbox = Arc::new(Mailbox::default());
         let client = ClusterClient::start(&settings, &mailbox)?;
-        KafkaSink::over(Box::new(client), &settings, mailbox)
+        let placements = client.placements();
+        Ok(KafkaSink { placements, ..KafkaSink::over(Box::new(client), &settings, mailbox)? })
     }
 
     /// Creates a sink for any client that responds through `mailbox`.
@@ -148,6 +152,8 @@ impl KafkaSink {
             scripted_producer: None,
             producers,
             topics,
+            partitioner: settings.route.partitioner,
+            placements: Arc::default(),
             deduplication: Deduplication::new(settings),
             losses: LossWatch::default(),
             lost: 0,
@@ -174,6 +180,11 @@ impl KafkaSink {
     pub fn request_cluster(&mut self) {
         self.brokers.cluster = None;
         self.client.request(MetadataRequest::Cluster);
+    }
+
+    /// Returns the topics in use, into which the caller must load the stored ones before the first record.
+    pub(crate) fn placements(&self) -> Arc<Placements> {
+        self.placements.clone()
     }
 
     pub fn topic_name(&self, topic: TopicIndex) -> Arc<str> {
@@ -280,6 +291,7 @@ impl KafkaSink {
     /// `clock_ahead_ms` ahead of the local one.
     pub fn begin(&mut self, in_doubt: Range<Lsn>, clock_ahead_ms: i64) {
         self.deduplication.begin(in_doubt, clock_ahead_ms);
+        self.topics.doubt_grown();
     }
 
     /// Lets `size` decide the size of the pool, because a simulated history is too short for measurements.

@@ -42,7 +42,7 @@ use own_headers::OwnHeaders;
 use template::{Template, TemplatePart};
 
 pub use connect::{plain_id, plain_key};
-pub use record::{Header, Record};
+pub use record::{Header, PartitionCounts, Record};
 pub use template::TemplateError;
 pub use token::{ParsePositionTokenError, PositionToken};
 pub use topic::{BadTopicName, check as check_topic_name};

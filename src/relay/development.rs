@@ -2,7 +2,7 @@
 
 use crate::config::Settings;
 use crate::database::state::notes::{self, Note};
-use crate::database::state::{checkpoint, interval, pre_slot_rows, receipts};
+use crate::database::state::{checkpoint, interval, pre_slot_rows, receipts, topics};
 use crate::features::predecessor::debezium::take_over;
 use crate::parking::waiting_rows;
 use crate::postgres::{Client, QueryError, query};
@@ -35,6 +35,7 @@ pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError
     take_over::forget(client, slot).await?;
     waiting_rows::forget(client, slot).await?;
     query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;
+    topics::forget(client, slot).await?;
     checkpoint::end(client, slot).await?;
     Ok(())
 }

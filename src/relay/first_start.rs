@@ -180,7 +180,7 @@ async fn note_as_new(client: &Client, outbox: &Outbox, found: &[PreSlotRows]) ->
 /// A backfill reads a table without a mark only after a relay has asked for a decision about it. Until then, the
 /// settings more probably lack the mark of a polling relay, whose whole history would be published again.
 fn needs_permission(rows: &PreSlotRows) -> bool {
-    !rows.has_mark() && !pre_slot_rows::is_queue(&rows.inspected.table, &rows.inspected.facts)
+    !rows.has_mark() && !pre_slot_rows::has_no_history(&rows.inspected.table, &rows.inspected.facts)
 }
 
 async fn allow_backfill(client: &Client, found: &[PreSlotRows]) -> Result<(), QueryError> {

@@ -66,6 +66,11 @@ impl ResumeState {
         verdict
     }
 
+    /// See [`HistoryMemory::rewound_epoch`].
+    pub(crate) fn rewound_epoch(&self, now: &DatabaseIdentity, checkpoint: Option<&Checkpoint>) -> Option<i64> {
+        self.history.rewound_epoch(now, checkpoint)
+    }
+
     /// The epoch of the last session.
     pub fn epoch(&self) -> Option<i64> {
         self.history.epoch()

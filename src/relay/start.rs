@@ -31,11 +31,12 @@ use crate::database::state::{checkpoint, definition, leader, owner, shard_layout
 use crate::diagnosis::ErrorChainText as _;
 use crate::features::joining::added_entries::{self, Acceptor};
 use crate::features::joining::joiner::Joiner;
-use crate::features::phantoms::PhantomWatch;
+use crate::features::phantoms::{PhantomWatch, rewinds};
 use crate::features::predecessor::continuity::may_have_other_producer;
 use crate::features::predecessor::debezium::take_over::{self, TakeOver};
 use crate::features::predecessor::poller::{polled_rows, skipped_backfill};
 use crate::features::scheduled::DueEvents;
+use crate::kafka::placement::Placements;
 use crate::names::TablePattern;
 use crate::parking;
 use crate::parking::messages::{Rerouting, left_behind};
@@ -122,6 +123,7 @@ pub(crate) struct SessionStarter {
     /// Keeps standbys from taking the slot between the two sessions of a protocol switch.
     reservation: Option<ControlConnection>,
     phantoms: PhantomWatch,
+    placements: Arc<Placements>,
     /// This exists only while the relay is the leader of a shared slot.
     joiner: Option<Joiner>,
     /// The tables whose rows a run that ends by itself could not publish.
@@ -160,6 +162,7 @@ impl SessionStarter {
         outbox: Arc<Outbox>,
         connector: Connector,
         options: RunOptions,
+        placements: Arc<Placements>,
         telemetry: Arc<Telemetry>,
     ) -> SessionStarter {
         let RunOptions { prepare, until_caught_up, outbox_name, ends_before, .. } = options;
@@ -168,6 +171,7 @@ impl SessionStarter {
             outbox,
             receipts: ReceiptQueue::default(),
             phantoms: PhantomWatch::new(connector.clone(), telemetry.clone()),
+            placements,
             connector,
             until_caught_up,
             outbox_name,
@@ -370,6 +374,9 @@ impl SessionStarter {
             return Err(StartBlocked::DecisionRequired(State::Recovering, why));
         }
         self.complete_checkpoint(client, &mut inspection).await?;
+        if let Some(epoch) = self.resume_state.rewound_epoch(&inspection.identity, inspection.checkpoint.as_ref()) {
+            rewinds::note(client, &outbox.postgres.slot, epoch).await?;
+        }
         let verdict = self.resume_state.judge(inspection.slot_history(outbox, kafka_cluster));
         if let (ResumeVerdict::PublicationChanged(_), Some(checkpoint)) = (&verdict, &inspection.checkpoint)
             && inspection.slot_holder().is_none()

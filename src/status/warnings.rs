@@ -29,6 +29,10 @@ label_enum! {
         RingStalled = "ring_stalled",
         /// Scheduled events cannot be released, or are overdue.
         ScheduledRows = "scheduled_rows",
+        /// A topic has got more partitions, and its keys stay in the former ones.
+        AddedPartitions = "added_partitions",
+        /// A topic in use has a single replica in a cluster of several brokers.
+        SingleReplica = "single_replica",
     }
 }
 

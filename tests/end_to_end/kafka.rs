@@ -1,5 +1,6 @@
 //! Failures and changes of the Kafka cluster.
 
+mod added_partitions;
 mod broker_faults;
 mod cluster_move;
 mod direct_producer;

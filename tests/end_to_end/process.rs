@@ -3,6 +3,7 @@
 mod destination;
 mod faults;
 mod operation;
+mod ordinary_year;
 mod sigterm;
 mod standby;
 mod systemd;

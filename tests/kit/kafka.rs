@@ -139,6 +139,12 @@ impl Kafka {
         self.wait_ready();
     }
 
+    /// Starts a broker from [`KafkaBuilder::start_first`].
+    pub fn add_broker(&mut self, mut broker: Broker) {
+        broker.start();
+        self.brokers.push(broker);
+    }
+
     pub fn start_without_waiting(&mut self) {
         self.brokers.iter_mut().for_each(Broker::start_without_waiting);
     }
@@ -300,6 +306,13 @@ impl Kafka {
         let metadata = self.admin().inner().fetch_metadata(Some(topic), seconds(20)).expect("an answer from Kafka");
         let partitions = metadata.topics().iter().flat_map(|topic| topic.partitions());
         partitions.map(|partition| partition.replicas().len()).collect()
+    }
+
+    /// Returns the value that a setting has for a topic.
+    pub fn topic_setting(&self, topic: &str, name: &str) -> String {
+        let resource = [ResourceSpecifier::Topic(topic)];
+        let described = block_on(self.admin().describe_configs(&resource, &options())).expect("an answer from Kafka");
+        described[0].as_ref().expect("the settings").get(name).and_then(|entry| entry.value.clone()).expect("a value")
     }
 
     /// Lists the topics, except for internal ones, whose names begin with two underscores.

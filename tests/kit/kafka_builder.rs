@@ -40,6 +40,8 @@ pub struct KafkaBuilder {
     cluster_id: &'static str,
     advertised_host: &'static str,
     zookeeper_port: Option<u16>,
+    /// The number of brokers that are also controllers, if not all are.
+    controllers: Option<usize>,
 }
 
 const CLUSTER_ID: &str = "d2FscG9zdC10ZXN0LTAwMQ";
@@ -57,6 +59,7 @@ impl Default for KafkaBuilder {
             cluster_id: CLUSTER_ID,
             advertised_host: "127.0.0.1",
             zookeeper_port: None,
+            controllers: None,
         }
     }
 }
@@ -151,6 +154,17 @@ impl KafkaBuilder {
         kafka
     }
 
+    /// Starts a cluster of only the first broker, and returns the others for [`Kafka::add_broker`].
+    pub fn start_first(mut self) -> (Kafka, Vec<Broker>) {
+        self.controllers = Some(1);
+        self.properties.push("default.replication.factor=1".to_owned());
+        let mut kafka = self.configure(|_| new_dir("kafka"));
+        self.use_class_archive(&mut kafka);
+        let others = kafka.brokers.split_off(1);
+        kafka.start();
+        (kafka, others)
+    }
+
     /// Returns a cluster that all tests of the run share. The first test that asks for `name` starts it.
     pub(super) fn start_shared(self, name: &str) -> Kafka {
         let dir = shared::once_per_run(name, |dir| {
@@ -185,7 +199,8 @@ impl KafkaBuilder {
     /// Formatting the storage starts a JVM, and its result depends on few settings, so brokers begin with a copy.
     fn formatted_storage(&self, broker: &Broker, properties: &str) -> PathBuf {
         let (installation, secure) = (installation_id(&self.classpath), self.secure.is_some());
-        let name = format!("kafka-storage-{installation:x}-{}-{}-{secure}", self.cluster_id, broker.id);
+        let is_controller = self.is_controller(broker);
+        let name = format!("kafka-storage-{installation:x}-{}-{}-{secure}-{is_controller}", self.cluster_id, broker.id);
         let format = |dir: &Path| {
             let file = dir.join("server.properties");
             fs::write(&file, format!("{properties}log.dirs={}/log\n", dir.display())).expect("a writable folder");
@@ -219,6 +234,10 @@ impl KafkaBuilder {
         }
     }
 
+    fn is_controller(&self, broker: &Broker) -> bool {
+        self.controllers.is_none_or(|controllers| broker.id <= controllers)
+    }
+
     fn server_properties(&self, broker: &Broker, all: &[Broker]) -> String {
         let mut listeners = format!("PLAINTEXT://127.0.0.1:{}", broker.port);
         let mut tls = String::new();
@@ -242,12 +261,20 @@ impl KafkaBuilder {
             advertised += &format!(",PROXIED://127.0.0.1:{}", proxy.port);
         }
         let (id, controller_port, replicas) = (broker.id, broker.controller_port, all.len().min(REPLICAS_MAX));
-        let voters: Vec<String> =
-            all.iter().map(|voter| format!("{}@127.0.0.1:{}", voter.id, voter.controller_port)).collect();
+        let voters: Vec<String> = all
+            .iter()
+            .filter(|voter| self.is_controller(voter))
+            .map(|voter| format!("{}@127.0.0.1:{}", voter.id, voter.controller_port))
+            .collect();
         let role = match self.zookeeper_port {
             Some(port) => format!(
                 "broker.id={id}\nzookeeper.connect=127.0.0.1:{port}\nzookeeper.connection.timeout.ms=120000\n\
                  listeners={listeners}"
+            ),
+            None if !self.is_controller(broker) => format!(
+                "process.roles=broker\nnode.id={id}\ncontroller.quorum.voters={}\nlisteners={listeners}\n\
+                 controller.listener.names=CONTROLLER",
+                voters.join(",")
             ),
             None => format!(
                 "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={}\n\

@@ -74,6 +74,14 @@ impl ShortPayloadOutbox {
         self.program = program;
     }
 
+    /// Returns from an earlier release to the built binary, and takes no other step of its setup than the new format.
+    pub fn upgrade(&mut self) {
+        self.use_program(None);
+        let script = self.run("setup --print").stdout;
+        assert!(script.contains("This upgrades the schema walpost"), "{script}");
+        self.sql.execute(&script);
+    }
+
     pub fn walpost(&self, arguments: &str) -> WalpostCommand {
         let command = walpost(arguments).env("WALPOST_DATABASE_URL", &self.url).kafka(Kafka::shared()).slot(&self.name);
         let command = self.program.iter().fold(command, WalpostCommand::installed_at).env("WALPOST_TOPIC", &self.name);

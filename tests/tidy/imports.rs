@@ -9,8 +9,8 @@ const LAYERS: &str = "injected_bug test_channel diagnosis units printable files 
                       database database::encoding database::catalog database::state database::rows database::slot_admin \
                       parking stream \
                       features features::evidence features::republish features::shards features::scheduled \
-                      features::phantoms features::joining features::replay features::predecessor features::cleanup \
-                      features::recovery \
+                      features::phantoms features::used_topics features::joining features::replay features::predecessor \
+                      features::cleanup features::recovery \
                       relay commands allocator main lib";
 
 /// Crates that may be named only under these paths.

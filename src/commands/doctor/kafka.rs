@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::commands::doctor::{CheckResult, ServerCheckResults};
+use crate::commands::doctor::{CheckResult, CheckSeverity, ServerCheckResults};
 use crate::config::{ProducerKind, Settings, TopicsCreate};
+use crate::features::used_topics;
 use crate::kafka::admin::client::AdminClient;
 use crate::kafka::admin::commands::AdminCommands;
-use crate::kafka::admin::rights::TopicAccess;
+use crate::kafka::admin::description::TopicAccess;
 use crate::kafka::direct;
 use crate::kafka::metadata::TopicInfo;
 use crate::kafka::reading::sample::{SampleSize, TopicSample, TopicSampler};
@@ -85,6 +86,10 @@ fn check_cluster(settings: &Settings, used: &UsedTopics) -> ServerCheckResults {
     if cluster.unreachable.len() < cluster.identity.brokers {
         let single = replicas::of_outbox(settings, used, &used.among(settings, &cluster.unreplicated));
         checks.extend(replicas::checks(settings, &single, |topic| admin.requires_replicas(topic)));
+        if let Some(problem) = used_topics::added_partitions(&used_topics::grown(&used.noted, &cluster.partitions)) {
+            let why = "the added partitions receive no keyed events, and other producers put the same keys elsewhere";
+            checks.push(CheckResult::of(CheckSeverity::Warn, "kafka.partitions", why, problem));
+        }
         checks.extend(topics(settings, &used.among(settings, &cluster.topics), &used.of_recent_rows, &admin));
     } else {
         // Each request would time out, and librdkafka would reconnect without a pause until then.
@@ -286,11 +291,11 @@ fn topic_check(topic: &str, info: &TopicInfo, settings: &Settings) -> CheckResul
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::doctor::CheckSeverity;
 
     fn info(replication: usize, least: Option<usize>) -> TopicInfo {
         TopicInfo {
             partitions: 6,
+            key_partitions: 6,
             replication,
             max_message_bytes: Some(1_048_588),
             min_insync_replicas: least,

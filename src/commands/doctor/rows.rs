@@ -9,17 +9,16 @@ use tokio::time::timeout;
 use super::CheckResult;
 use super::report::CheckedObject;
 use super::switch::progress::PollerProgress;
-use crate::config::{OnPoison, Outbox, Settings, Table};
+use crate::config::{OnPoison, Settings, Table};
 use crate::connect;
 use crate::database::catalog::{TableFacts, columns};
 use crate::database::rows::newest_rows;
 use crate::database::rows::table_router::TableRouter;
-use crate::database::state::notes::{self, Note};
+use crate::database::state::topics::{self, UsedTopics};
 use crate::database::state::{checkpoint, definition, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::features::evidence::outbox;
 use crate::features::predecessor::poller::IneligibleRows;
-use crate::features::shards;
 use crate::message::outbox::{EscapedText, Mapping, OutboxMessage, PoisonError};
 use crate::message::router::{Record, TableReadingCommand};
 use crate::pgoutput::Row;
@@ -125,17 +124,10 @@ pub(super) fn topics(samples: &[TableSample]) -> BTreeSet<Arc<str>> {
     samples.iter().flat_map(|sample| &sample.rows).filter_map(|row| Some(row.record()?.topic.clone())).collect()
 }
 
-/// Returns the topics to which the relays have published, as far as they have noted them.
-pub(super) async fn noted_topics(settings: &Settings) -> BTreeSet<String> {
-    let mut topics = BTreeSet::new();
-    let Ok((_, session)) = connect::postgres(settings, "walpost doctor").await else { return topics };
-    for shard in shards::of(&session, &Outbox::declared(settings)).await.unwrap_or_default() {
-        for note in [Note::Topics, Note::UsedTopics] {
-            let noted = notes::read::<Vec<String>>(&session, &shard.postgres.slot, note).await;
-            topics.extend(noted.ok().flatten().unwrap_or_default());
-        }
-    }
-    topics
+/// Returns the topics to which the relays have published. Other checks report why they cannot be read.
+pub(super) async fn noted_topics(settings: &Settings) -> UsedTopics {
+    let Ok((_, session)) = connect::postgres(settings, "walpost doctor").await else { return UsedTopics::new() };
+    topics::read(&session, settings.postgres.outbox_name()).await.unwrap_or_default()
 }
 
 impl TableSample {

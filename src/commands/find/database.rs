@@ -19,6 +19,7 @@ use crate::database::rows::table_router::TableRouter;
 use crate::database::slot_admin::{inspect, refuse};
 use crate::database::state::leader;
 use crate::database::state::notes::{self, Note};
+use crate::database::state::topics;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::Fallible;
 use crate::features::evidence::find::{self, TableRowFacts};
@@ -108,7 +109,8 @@ pub(super) async fn read(
 
 async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
-    let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None, topics: BTreeSet::new() };
+    let used = topics::read(session, outbox.postgres.outbox_name()).await?;
+    let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None, topics: BTreeSet::new(), used };
     for shard in &shards::of(session, outbox).await? {
         let database = inspect(session, shard).await?;
         database.require_table(outbox)?;

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::records::Content;
 use crate::database::rows::table_router::TableRouter;
+use crate::database::state::topics::UsedTopics;
 use crate::diagnosis::Diagnosis;
 use crate::features::evidence::find::TableRowFacts;
 use crate::message::outbox::QuotedBytes;
@@ -85,6 +86,8 @@ pub(super) struct RelayFacts {
     pub kafka_cluster_id: Option<String>,
     /// The topics to which a relay is known to have published.
     pub topics: BTreeSet<String>,
+    /// The numbers of partitions over which their keys were hashed.
+    pub used: UsedTopics,
 }
 
 /// One line of `--json`.

@@ -201,8 +201,10 @@ impl Search<'_> {
                 if count == 0 && self.found.relay.topics.contains(topic) {
                     doubts.push(format!("the relay has used the topic {topic}, which does not exist now"));
                 }
-                let partitions = (0..count).filter(|number| hash.is_none_or(|hash| hash % count == *number));
-                let partitions = partitions.map(u32::cast_signed).collect();
+                let partitions = match hash {
+                    Some(hash) => self.key_partitions(topic, hash, count),
+                    None => (0..count.cast_signed()).collect(),
+                };
                 let range =
                     SearchRange { topic, partitions, period: period.clone(), max_records, prefers_newest: true };
                 let coverage = self.read(&range, sought)?;
@@ -219,6 +221,14 @@ impl Search<'_> {
                 .extend(doubt.map(|doubt| format!("the events of deleted rows may be missing here, because {doubt}")));
         }
         if is_found(self.found) { Vec::new() } else { doubts }
+    }
+
+    /// Returns the partitions in which the relays have put a key, in a topic that now has `count`.
+    fn key_partitions(&self, topic: &str, hash: u32, count: u32) -> Vec<i32> {
+        let stored =
+            self.found.relay.used.get(topic).into_iter().flat_map(|topic| topic.all_partitions.iter().copied());
+        let counts = stored.chain([count]).filter(|used| (1..=count).contains(used));
+        Vec::from_iter(BTreeSet::from_iter(counts.map(|used| (hash % used).cast_signed())))
     }
 
     /// Reads the partitions that a key had if the topic once had fewer than `count`. That time ended no later than with
@@ -241,8 +251,8 @@ impl Search<'_> {
             range.period.end = range.period.end.min(first.timestamp.unwrap_or(i64::MAX));
             false
         })?;
-        let former = BTreeSet::from_iter((1..count).map(|fewer| hash % fewer).filter(|it| *it != hash % count));
-        range.partitions = former.into_iter().map(u32::cast_signed).collect();
+        let former = BTreeSet::from_iter((1..count).map(|fewer| (hash % fewer).cast_signed()));
+        range.partitions = former.into_iter().filter(|number| !range.partitions.contains(number)).collect();
         range.max_records = range.max_records.min(self.records_left());
         if range.partitions.is_empty() || range.period.is_empty() {
             return Ok(Coverage::default());
@@ -288,11 +298,11 @@ impl Search<'_> {
             let since = if anywhere { 0 } else { since };
             let result = self.kafka.partitions(&topic).and_then(|count| {
                 // A key's partition under each number of partitions that the topic may have had.
-                let counts = if anywhere { 1..=count } else { count.max(1)..=count };
-                let partitions = BTreeSet::from_iter(counts.map(|count| (hash % count).cast_signed()));
+                let all = || Vec::from_iter(BTreeSet::from_iter((1..=count).map(|count| (hash % count).cast_signed())));
+                let partitions = if anywhere { all() } else { self.key_partitions(&topic, hash, count) };
                 let range = SearchRange {
                     topic: &topic,
-                    partitions: partitions.into_iter().collect(),
+                    partitions,
                     period: since..i64::MAX,
                     max_records: self.records_left().min(if is_recent_only { RECENT_RECORDS } else { u64::MAX }),
                     prefers_newest: is_recent_only,

@@ -8,6 +8,7 @@ use crate::config::{OnPoison, Outbox, Settings, Table};
 use crate::connect;
 use crate::database::rows::reader::TableReader;
 use crate::database::state::checkpoint;
+use crate::database::state::topics;
 use crate::failure::Fallible;
 use crate::features::replay::SelectedRow;
 use crate::features::republish::table_publisher::{RowCounts, TablePublisher, ValidatedTable};
@@ -61,7 +62,7 @@ impl<'a> RowSender<'a> {
                 settings.on_poison = OnPoison::Skip;
             }
         });
-        let mut sink = KafkaSink::start(replaying.settings())?;
+        let mut sink = topics::start_sink(session, replaying.settings()).await?;
         let cluster = connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let is_evidence =
             to.is_none() && is_relays_cluster(session, shards.first().unwrap_or(outbox), &cluster).await?;

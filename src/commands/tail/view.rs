@@ -8,9 +8,10 @@ use serde_json::value::RawValue;
 use serde_json::{Map, json};
 
 use crate::config::Outbox;
+use crate::database::state::topics::UsedTopics;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{EscapedText, Moment, PoisonError, PoisonReason, row_json};
-use crate::message::router::{PositionToken, PublishOrSkip, Record, Router, TemplateError};
+use crate::message::router::{PartitionCounts, PositionToken, PublishOrSkip, Record, Router, TemplateError};
 use crate::pgoutput::logical::MESSAGES_OID;
 use crate::pgoutput::{JsonColumnValue, Row};
 use crate::printable::is_control;
@@ -61,8 +62,8 @@ pub(super) struct Previewer {
     outbox: Outbox,
     router: Router,
     mappings: StreamMappings,
-    /// The number of partitions of each existing topic.
-    partitions: HashMap<String, u32>,
+    /// The numbers of partitions of each existing topic.
+    partitions: HashMap<String, PartitionCounts>,
 }
 
 impl Previewer {
@@ -73,7 +74,7 @@ impl Previewer {
     pub(crate) fn new(
         outbox: &Outbox,
         tables: KnownTables,
-        partitions: HashMap<String, u32>,
+        partitions: HashMap<String, PartitionCounts>,
     ) -> Result<Previewer, TemplateError> {
         let router = Router::new(outbox)?;
         Ok(Previewer { outbox: outbox.clone(), router, mappings: StreamMappings::new(tables), partitions })
@@ -124,10 +125,20 @@ impl Previewer {
         };
         let mut preview = preview(outcome, Some(message.message_id));
         preview.is_scheduled = is_scheduled;
-        preview.partition =
-            preview.record().and_then(|it| it.partition_hash.checked_rem(*self.partitions.get(&*it.topic)?));
+        preview.partition = preview.record().and_then(|record| {
+            Some(record.partition(self.outbox.route.partitioner, *self.partitions.get(&*record.topic)?))
+        });
         Ok(Some(preview))
     }
+}
+
+/// Completes the real numbers of partitions with those over which the relay hashes keys.
+pub(super) fn with_key_partitions(real: HashMap<String, u32>, used: &UsedTopics) -> HashMap<String, PartitionCounts> {
+    let counts = real.into_iter().filter(|(_, all)| *all > 0).map(|(topic, all)| {
+        let for_keys = used.get(&*topic).and_then(|used| used.placement.partitions).unwrap_or(all);
+        (topic, PartitionCounts { all, for_keys })
+    });
+    counts.collect()
 }
 
 impl RowPreview {

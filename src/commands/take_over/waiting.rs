@@ -15,6 +15,7 @@ use crate::connect;
 use crate::database::catalog::{self, TableFacts};
 use crate::database::slot_admin::refuse;
 use crate::database::state::checkpoint::Checkpoint;
+use crate::database::state::topics;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::predecessor::continuity::TopicGate;
 use crate::features::predecessor::debezium::connector;
@@ -22,7 +23,6 @@ use crate::features::predecessor::debezium::take_over::{PublishedRange, TakeOver
 use crate::features::republish::PublishError;
 use crate::features::republish::copied_slot::{CopiedSlot, SlotSection, WantedTable};
 use crate::features::republish::slot_publisher::SlotPublisher;
-use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::parking::messages::{ParkedStore, left_behind};
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -259,7 +259,7 @@ impl<'a> WaitingEvents<'a> {
     }
 
     async fn publisher(&self, outbox: &'a Arc<Outbox>) -> Fallible<SlotPublisher<'a>> {
-        let mut sink = KafkaSink::start(outbox.settings())?;
+        let mut sink = topics::start_sink(self.session, outbox.settings()).await?;
         connect::kafka_cluster_id(&mut sink, KAFKA_WITHIN).await?;
         let Checkpoint { slot_name: slot, system_identifier, epoch, .. } = self.checkpoint.clone();
         // Waiting rows must queue behind the messages that a former slot has parked.

@@ -1,5 +1,5 @@
 //! Chooses the order in which rows are published from the table. The table does not record the order of commits, so
-//! this picks the best substitute: a sequence, a timestamp or the transaction id.
+//! this uses the server's commit timestamps, or else the best substitute: a sequence, a clock or the transaction id.
 
 use crate::config::{AfterPublish, Table};
 use crate::database::catalog::TableFacts;
@@ -58,10 +58,7 @@ pub(crate) async fn of_new_rows(
     if let Some(counter) = columns.iter().find(is_counter) {
         return Ok(recorded(counter, by_column(counter)));
     }
-    // pg_upgrade discards the timestamps, and so does a restart with the setting turned off.
-    let tracks_commits: bool = query::read(client, "the commit timestamps")
-        .one(statement!(recovery, has_commit_timestamps), &[&horizon.map(u64::cast_signed)])
-        .await?;
+    let tracks_commits = has_commit_timestamps(client, horizon).await?;
     // Marking a row gives it the commit timestamp of the UPDATE.
     let is_marked = table.own.after_publish == AfterPublish::Mark;
     let trusts_commits = tracks_commits && !is_marked;
@@ -79,6 +76,38 @@ pub(crate) async fn of_new_rows(
             is_unordered: (!trusts_commits).then(|| "true".to_owned()),
         },
     })
+}
+
+/// pg_upgrade discards the timestamps, and so does a restart with the setting turned off.
+async fn has_commit_timestamps(client: &Client, horizon: Option<u64>) -> Result<bool, QueryError> {
+    let timestamps = query::read(client, "the commit timestamps");
+    timestamps.one(statement!(recovery, has_commit_timestamps), &[&horizon.map(u64::cast_signed)]).await
+}
+
+/// Returns an SQL expression for the time at which a row since `horizon` was committed, if Postgres knows that time. A
+/// column gives only the order of the inserts, which differs if the application locks the aggregate after its insert.
+/// `inserted_by` is the quoted column with the inserting transaction, if that can be trusted.
+pub(crate) async fn commit_time(
+    client: &Client,
+    table: &Table,
+    facts: &TableFacts,
+    mapping: &Mapping,
+    inserted_by: Option<&str>,
+    horizon: u64,
+) -> Result<Option<String>, QueryError> {
+    const OF_LAST_WRITE: &str = "pg_xact_commit_timestamp(xmin)";
+    if !has_commit_timestamps(client, Some(horizon)).await? {
+        return Ok(None);
+    }
+    if let Some(column) = inserted_by {
+        let of_insert = format!("pg_xact_commit_timestamp(nullif({column} & 4294967295, 0)::text::xid)");
+        return Ok(Some(format!("coalesce({of_insert}, {OF_LAST_WRITE})")));
+    }
+    // An UPDATE renews a row's timestamp. The statistics count none from before a crash or a failover.
+    let expects_updates = table.own.after_publish == AfterPublish::Mark || mapping.found(Field::AvailableAt).is_some();
+    let has_updates: bool =
+        query::read(client, &facts.sql()).one(statement!(recovery, has_updates), &[&facts.oid]).await?;
+    Ok(if expects_updates || has_updates { None } else { Some(OF_LAST_WRITE.to_owned()) })
 }
 
 fn unknown_order(table: &TableFacts, is_marked: bool) -> Diagnosis {

@@ -2,7 +2,9 @@
 //! If a polling relay marks the rows that it publishes, the unmarked ones reach Kafka only through `walpost backfill`.
 
 use super::first_start::FirstStartNote;
+use crate::config::Preset;
 use crate::config::{AfterPublish, Postgres, Table};
+use crate::database::catalog::setup_plan;
 use crate::database::catalog::{TableFacts, checkpoint};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Mapping, PublishedMark};
@@ -38,6 +40,14 @@ pub(crate) fn mark(table: &Table, facts: &TableFacts) -> Option<PublishedMark> {
 /// Returns whether the table is a *queue*, which has no mark, and from which each published row is deleted.
 pub(crate) fn is_queue(table: &Table, facts: &TableFacts) -> bool {
     table.own.after_publish == AfterPublish::Delete && mark(table, facts).is_none()
+}
+
+/// Returns whether the table cannot hold the history of a polling relay, although it has no mark. That is true for a
+/// queue, and for the table that `setup --create-table` creates, which has no column that a polling relay could set.
+pub(crate) fn has_no_history(table: &Table, facts: &TableFacts) -> bool {
+    let own = setup_plan::preset_table(Preset::Walpost);
+    let is_own_table = facts.has_column("inserted_by") && facts.columns.iter().all(|it| own.has_column(&it.name));
+    is_own_table || is_queue(table, facts)
 }
 
 /// Returns the warning for the rows of a queue that are older than the slot.

@@ -149,6 +149,11 @@ impl TrustedColumn {
         }))
     }
 
+    /// Returns the quoted name.
+    pub(crate) fn sql(&self) -> String {
+        self.column.sql()
+    }
+
     /// Returns whether a streamed row has another value in this column than the id of its transaction.
     pub(crate) fn is_false_in(&self, row: &Row, xid: u32) -> bool {
         let index = row.relation.columns.iter().position(|column| column.name == self.column.name);

@@ -94,6 +94,7 @@ pub(crate) struct FailoverHistory {
     /// The slot whose leader counts for all shards. They may have equal epochs, so their records cannot be told apart.
     pub counting_slot: String,
     pub is_sharded: bool,
+    pub slots: Vec<String>,
     /// The topics that only rows have named.
     pub topics: BTreeSet<String>,
     /// The oldest comes first. `None` if no relay has noted a timeline.
@@ -125,7 +126,13 @@ pub(crate) async fn read(client: &Client, outbox_name: &str) -> Result<FailoverH
         Failover { old: pair[0].clone(), new: pair[1].clone(), count }
     };
     let failovers = is_known.then(|| merged(entries).windows(2).map(failover).collect());
-    Ok(FailoverHistory { counting_slot: slots[0].to_owned(), is_sharded: slots.len() > 1, topics, failovers })
+    Ok(FailoverHistory {
+        counting_slot: slots[0].to_owned(),
+        is_sharded: slots.len() > 1,
+        slots: slots.into_iter().map(str::to_owned).collect(),
+        topics,
+        failovers,
+    })
 }
 
 /// Stores a count, which never falls, and returns the number of records that no relay had counted before. Returns

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::execute::Recovered;
 use super::plan::RecoveryPlan;
 use super::selection::changing_columns;
-use super::{RECOVER, Recovery, RecoveryKind, Work, start_sink, try_again};
+use super::{RECOVER, Recovery, RecoveryKind, Work, try_again};
 use crate::config::{AutoRecover, Outbox};
 use crate::database::catalog::history::{ResumeVerdict, timelines};
 use crate::database::catalog::{Inspection, columns};
@@ -174,7 +174,7 @@ impl AutomaticRecovery {
         }
         let parked_changes = parking::messages::changes(control).await?;
 
-        let mut sink = start_sink(outbox)?;
+        let mut sink = recovery.start_sink().await?;
         let has_kafka = recovery.identify_cluster(&mut sink, KAFKA_TIMEOUT).await.is_ok();
         let began = Instant::now();
         match recovery.run_for_relay(&database, &mut sink, has_kafka).await {

@@ -14,7 +14,7 @@ use super::new_slot::{Snapshots, wait_for_previous_relay};
 use super::plan::RecoveryPlan;
 use super::progress::Progress;
 use super::rows::TableRowSelection;
-use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, start_sink, try_again};
+use super::{Recovery, RecoveryKind, SlotHandling, Work, log_lock_wait, replication_failed, try_again};
 use crate::database::catalog::{fingerprint, members};
 use crate::database::rows::reader::TableReader;
 use crate::database::rows::selection::{self, RecoveredCheckpoint};
@@ -107,7 +107,7 @@ impl Recovery<'_> {
         let (mut publisher, _) = self.open(plan, Some(self.outbox)).await?;
         publisher.keep_receipts(&self.control, self.outbox, Vec::new());
         let tables = KnownTables::of(self.outbox, plan.tables().map(|rows| &rows.facts));
-        publisher.carry_out_requests(self.outbox, &tables, start_sink(self.outbox)?).await?;
+        publisher.carry_out_requests(self.outbox, &tables, self.start_sink().await?).await?;
         Ok(true)
     }
 

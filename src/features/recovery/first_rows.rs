@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::automatic::{TOPICS_TRIED_EVERY, is_parking_full};
-use super::{Recovery, RecoveryKind, Work, start_sink};
+use super::{Recovery, RecoveryKind, Work};
 use crate::config::Outbox;
 use crate::database::catalog::{InspectedTable, columns};
 use crate::database::rows::selection;
@@ -60,7 +60,7 @@ pub(crate) async fn publish(
 async fn attempt(outbox: &Outbox, rows: RowRange, telemetry: &Telemetry) -> Fallible {
     let mut backfill = Recovery::connect(outbox, RecoveryKind::FirstRows(rows)).await?;
     backfill.telemetry = Some(telemetry);
-    let mut sink = start_sink(outbox)?;
+    let mut sink = backfill.start_sink().await?;
     backfill.identify_cluster(&mut sink, KAFKA_TIMEOUT).await?;
     if let Work::Rows(published) = backfill.execute(&mut sink).await? {
         tracing::info!("walpost has published {} that preceded the slot", counted(published.tally.rows, "row"));

@@ -15,11 +15,11 @@ use super::merge::MergeCandidates;
 use super::new_slot::Snapshots;
 use super::progress::Progress;
 use super::rows::TableRowSelection;
-use super::{RECOVER, Recovery, RecoveryKind, RecoveryPlan, replication_failed, start_sink};
-use crate::config::Settings;
+use super::{RECOVER, Recovery, RecoveryKind, RecoveryPlan, replication_failed};
 use crate::database::catalog::{self, InspectedTable, Inspection, TableFacts, slot};
 use crate::database::rows::reader::TableReader;
 use crate::database::rows::selection;
+use crate::database::state::topics;
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::features::evidence::inserted_by::TrustedColumn;
@@ -27,7 +27,6 @@ use crate::features::evidence::last_row::LastRowWatch;
 use crate::features::republish::PublishError;
 use crate::features::republish::copied_slot::{CopiedSlot, SlotSection, WantedTable};
 use crate::features::republish::slot_publisher::SlotPublisher;
-use crate::kafka::KafkaSink;
 use crate::message::router::Router;
 use crate::parking::messages::ParkedStore;
 use crate::postgres::StreamError;
@@ -315,9 +314,9 @@ impl Recovery<'_> {
             router: Router::new(self.outbox)?,
             // The rows of the first pass have tokens, so read-back skips those that are already published.
             sink: if is_first {
-                KafkaSink::start(Arc::new(Settings::clone(self.outbox)))?
+                topics::start_sink(&self.control, self.outbox.settings()).await?
             } else {
-                start_sink(self.outbox)?
+                self.start_sink().await?
             },
             parked: ParkedStore { epoch, ..self.parked_store(plan) },
             topic_gate: None,

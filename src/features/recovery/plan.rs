@@ -301,7 +301,7 @@ impl Recovery<'_> {
             }
             let traits = TableTraits {
                 has_mark: pre_slot_rows::mark(table, facts).is_some(),
-                is_queue: pre_slot_rows::is_queue(table, facts),
+                has_no_history: pre_slot_rows::has_no_history(table, facts),
                 is_undecided: undecided.iter().any(|(oid, _)| *oid == facts.oid),
                 is_any_undecided: !undecided.is_empty(),
             };

@@ -43,6 +43,8 @@ pub(crate) struct TableRowSelection {
     pub mapping: Mapping,
     pub relation: Arc<Relation>,
     pub select: String,
+    /// Like `select`, but in the order of the inserts, by which deleted rows are put back among the others.
+    select_for_merging: String,
     /// This also selects the rows that are omitted on purpose, and does not sort.
     pub(super) select_at_risk: String,
     pub row_filter: Option<String>,
@@ -51,7 +53,7 @@ pub(crate) struct TableRowSelection {
     pub given_up: u64,
     /// See [`order::RecentOrder::warning`].
     pub order_warning: Option<Diagnosis>,
-    /// The quoted column by which `select` is ordered, if a sequence fills it.
+    /// The quoted column by which `select_for_merging` is ordered, if a sequence fills it.
     pub(super) sequence: Option<String>,
     /// The condition for the selected rows that seem to be history, if there can be any.
     pub(super) history: Option<String>,
@@ -112,9 +114,10 @@ impl TableRowSelection {
         let mut source = self.validate()?;
         reader.prefer_index(self.is_indexed()).await.map_err(replication_failed)?;
         let relation = self.relation.clone();
+        let select = if reader.has_merged_rows(&self.facts) { &self.select_for_merging } else { &self.select };
         let opened = match streamed {
-            Some(streamed) => publisher.open_gap(&mut source, reader, &self.select, relation, streamed).await,
-            None => publisher.open(&mut source, reader, &self.select, relation).await,
+            Some(streamed) => publisher.open_gap(&mut source, reader, select, relation, streamed).await,
+            None => publisher.open(&mut source, reader, select, relation).await,
         };
         opened.map_err(|error| self.unreadable(error))?;
         Ok(source)
@@ -207,7 +210,14 @@ impl Recovery<'_> {
         if let rows @ 1.. = count(client, facts, selection.undecided.as_deref()).await? {
             return Err(filter_needs_decision(table, &outbox, row_filter, rows));
         }
-        let select = source.statement(&relation, &selection, &recent).await?;
+        let select_for_merging = source.statement(&relation, &selection, &recent, &recent.order_by).await?;
+        let select = match source.commit_time(range, &recent, inserted_by.as_ref()).await? {
+            Some(time) => {
+                let order_by = format!("{time} NULLS FIRST, {}", recent.order_by);
+                source.statement(&relation, &selection, &recent, &order_by).await?
+            }
+            None => select_for_merging.clone(),
+        };
         let has_unordered_key = source.has_unordered_key(range, &selection, &recent).await?;
         let names = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
         Ok(TableRowSelection {
@@ -217,6 +227,7 @@ impl Recovery<'_> {
             mapping,
             relation,
             select,
+            select_for_merging,
             row_filter: row_filter.map(str::to_owned),
             given_up: count(client, facts, selection.given_up.as_deref()).await?,
             order_warning: recent.warning,
@@ -231,6 +242,18 @@ impl Recovery<'_> {
 impl TableToRead<'_> {
     fn gap(&self) -> Option<&GapDetails> {
         if let Occasion::Gap(gap) = self.occasion { Some(&gap.details) } else { None }
+    }
+
+    /// Returns [`order::commit_time`] if a column would otherwise decide the order.
+    async fn commit_time(
+        &self,
+        range: RowRange,
+        recent: &RecentOrder,
+        inserted_by: Option<&TrustedColumn>,
+    ) -> Fallible<Option<String>> {
+        let (Some(horizon), Some(_)) = (horizon_of(range), &recent.column) else { return Ok(None) };
+        let column = inserted_by.map(TrustedColumn::sql);
+        Ok(order::commit_time(self.client, self.table, self.facts, self.mapping, column.as_deref(), horizon).await?)
     }
 
     fn is_late_backfill(&self) -> bool {
@@ -357,7 +380,13 @@ impl TableToRead<'_> {
     }
 
     /// Returns the statement that reads the selected rows in the order in which they are published.
-    async fn statement(&self, relation: &Relation, selection: &Selection, recent: &RecentOrder) -> Fallible<String> {
+    async fn statement(
+        &self,
+        relation: &Relation,
+        selection: &Selection,
+        recent: &RecentOrder,
+        recent_order: &str,
+    ) -> Fallible<String> {
         let TableToRead { client, kind, table, facts, mapping, .. } = *self;
         let mark = mapping.mark().map(|mark| mark.value.as_str());
         let is_backfill_with_marks = kind.is_backfill() && mark.is_some();
@@ -365,7 +394,7 @@ impl TableToRead<'_> {
             let is_unpublished = mark.map_or("true".to_owned(), |mark| format!("{mark} IS NULL"));
             order::of_old_rows(client, facts, mapping, self.columns, &is_unpublished).await?
         } else {
-            Some(recent.order_by.clone())
+            Some(recent_order.to_owned())
         };
         let key = Router::of_table(table)?.ordering_scope_sql(&facts.relation(), mapping)?;
         let successors = selection.successors.as_deref().zip(recent.column.as_ref());

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::obstacles::advice;
 use super::plan::rows_unknown;
 use super::rows::{Occasion, TableRowSelection};
-use super::{RECOVER, Recovery, replication_failed, start_sink, try_again};
+use super::{RECOVER, Recovery, replication_failed, try_again};
 use crate::config::ParkedLimits;
 use crate::database::catalog::{self, InspectedTable, Inspection, columns, slot};
 use crate::database::rows::reader::TableReader;
@@ -249,7 +249,7 @@ impl Recovery<'_> {
 
         let table = query::write(&session, "walpost.parked_messages");
         let transaction = table.begin(crate::postgres::Transaction::MAY_IDLE).await?;
-        publisher.publish(&mut source, reader, &mut start_sink(self.outbox)?).await?;
+        publisher.publish(&mut source, reader, &mut self.start_sink().await?).await?;
         if !gap.close(&session).await? {
             return try_again("its gap was discarded");
         }

@@ -15,7 +15,7 @@ use rdkafka::metadata::{Metadata, MetadataBroker, MetadataTopic};
 
 use crate::config::{Settings, TopicsCreate};
 use crate::diagnosis::Diagnosis;
-use crate::kafka::admin::rights::{self, TopicAccess};
+use crate::kafka::admin::description::{self, TopicAccess};
 use crate::kafka::cluster::{self, KnownCluster};
 use crate::kafka::context::LastErrorContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
@@ -33,7 +33,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of topics in one DescribeConfigs request, whose response contains all settings of each.
 const SETTINGS_BATCH: usize = 250;
-const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
+pub(super) const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 /// The maximum number of brokers whose advertised addresses are checked.
 const BROKERS_MAX: usize = 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,6 +48,8 @@ pub(crate) struct ClusterOverview {
     pub topics: Vec<Arc<str>>,
     /// Those of the topics that have a partition with a single replica.
     pub unreplicated: Vec<Arc<str>>,
+    /// The number of partitions of each topic.
+    pub partitions: BTreeMap<Arc<str>, u32>,
     /// Advertised addresses that accept no connection, each with the reason.
     pub unreachable: Vec<String>,
 }
@@ -139,6 +141,7 @@ impl AdminClient {
             identity,
             topics: metadata.topics().iter().map(|topic| topic.name().into()).collect(),
             unreplicated: unreplicated.map(|topic| topic.name().into()).collect(),
+            partitions: metadata.topics().iter().map(|it| (it.name().into(), it.partitions().len() as u32)).collect(),
             unreachable: metadata.brokers().iter().take(BROKERS_MAX).filter_map(why_unreachable).collect(),
         })
     }
@@ -161,7 +164,7 @@ impl AdminClient {
     }
 
     pub(crate) fn access(&self, topic: &str) -> TopicAccess {
-        rights::describe(self.client.inner(), topic, REQUEST_TIMEOUT).unwrap_or(TopicAccess::Unknown)
+        description::access(self.client.inner(), topic, REQUEST_TIMEOUT).unwrap_or(TopicAccess::Unknown)
     }
 
     /// Returns the topics that exist and have a leader. It sends one request, and does not read the settings.

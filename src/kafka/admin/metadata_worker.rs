@@ -11,10 +11,12 @@ use crate::kafka::admin::client::AdminClient;
 use crate::kafka::cluster::KnownCluster;
 use crate::kafka::mailbox::Mailbox;
 use crate::kafka::metadata::{MetadataRequest as Request, MetadataWorkerReply as Response, TopicInfo};
-use crate::kafka::refusal::{SINGLE_REPLICA, TopicProblem, is_denied, is_missing, is_unreachable};
+use crate::kafka::refusal::{TopicProblem, is_denied, is_missing, is_unreachable};
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
+/// While a topic has partitions that its keys do not use, the worker looks this often whether they were accepted.
+const ACCEPTANCE_EVERY: Duration = Duration::from_millis(500);
 /// The topics of a group count as missing once none of them has got its leaders for this long.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which such a topic is described again.
@@ -35,6 +37,8 @@ struct MetadataWorker {
     is_reconnected: bool,
     mailbox: Arc<Mailbox>,
     known: BTreeMap<Arc<str>, TopicInfo>,
+    /// The known topics whose ids have not been read yet. No record waits for that.
+    unidentified: Vec<Arc<str>>,
     creates_topics: bool,
 }
 
@@ -46,8 +50,18 @@ pub(crate) fn start(
     let creates_topics = settings.topics.create != TopicsCreate::Never;
     let admin = AdminClient::open(settings, cluster)?;
     WorkerHandle::spawn("kafka-metadata", move |requests| {
-        let (postponed, known) = (Vec::new(), BTreeMap::new());
-        MetadataWorker { admin, requests, postponed, is_reconnected: false, mailbox, known, creates_topics }.serve();
+        let (postponed, known, unidentified) = (Vec::new(), BTreeMap::new(), Vec::new());
+        MetadataWorker {
+            admin,
+            requests,
+            postponed,
+            is_reconnected: false,
+            mailbox,
+            known,
+            unidentified,
+            creates_topics,
+        }
+        .serve();
     })
 }
 
@@ -58,18 +72,25 @@ fn is_refused(info: &Result<TopicInfo, TopicProblem>) -> bool {
 impl MetadataWorker {
     fn serve(mut self) {
         let mut refresh_at = Instant::now() + REFRESH_EVERY;
+        let placements = self.admin.cluster.placements.clone();
         loop {
-            let timeout = if self.postponed.is_empty() { refresh_at - Instant::now() } else { Duration::ZERO };
+            let mut timeout = if self.postponed.is_empty() { refresh_at - Instant::now() } else { Duration::ZERO };
+            if !placements.grown().is_empty() {
+                timeout = timeout.min(ACCEPTANCE_EVERY);
+            }
             let Some(batch) = self.next_batch(timeout) else { return };
             self.admin.reconnect_if_outdated();
             self.is_reconnected = false;
-            if batch.is_empty() && Instant::now() >= refresh_at {
+            let is_refresh_due = batch.is_empty() && Instant::now() >= refresh_at;
+            if placements.take_change() || is_refresh_due {
                 refresh_at = Instant::now() + REFRESH_EVERY;
+                self.decide_partitions();
                 self.refresh_known_topics();
             }
             let mut topics = std::mem::take(&mut self.postponed);
             topics.extend(self.answer_all_but_topics(batch));
             self.load_topics(topics);
+            self.admin.identify(&std::mem::take(&mut self.unidentified));
         }
     }
 
@@ -171,27 +192,43 @@ impl MetadataWorker {
         }
     }
 
+    /// Takes the real number of partitions for each topic in use that has none, even if no record comes for it now.
+    fn decide_partitions(&mut self) {
+        let placements = self.admin.cluster.placements.clone();
+        let undecided = placements.undecided();
+        if undecided.is_empty() {
+            return;
+        }
+        let Ok(found) = self.available_topics(&undecided, undecided.len()) else { return };
+        for name in &undecided {
+            match found.get(name) {
+                Some(info) => placements.set_partitions(name, info.partitions),
+                None => placements.forget(name),
+            }
+        }
+        self.unidentified.extend(undecided);
+    }
+
     fn refresh_known_topics(&mut self) {
         if self.known.is_empty() {
             return;
         }
-        let found = self.available_topics(&Vec::from_iter(self.known.keys().cloned()), 0);
+        let names = Vec::from_iter(self.known.keys().cloned());
+        let found = self.available_topics(&names, 0);
+        if found.is_ok() {
+            self.admin.identify(&names);
+        }
         if found.as_ref().is_err_and(|problem| is_unreachable(problem.code)) {
             self.admin.reconnect();
         }
         // An unavailable topic keeps its metadata: the producer will report what is wrong with it.
         for (name, TopicInfo { partitions, replication, .. }) in found.unwrap_or_default() {
             let Some(&known) = self.known.get(&name) else { continue };
-            let current = TopicInfo { partitions, replication, ..known };
-            // An unchanged topic is refused if its single broker has become one of several.
-            if current != known || self.lacks_replicas(&name, &current) {
-                self.respond_topic(name, Ok(current));
+            let current = self.admin.place(&name, TopicInfo { partitions, replication, ..known });
+            if !current.as_ref().is_ok_and(|current| *current == known) {
+                self.respond_placed(name, current);
             }
         }
-    }
-
-    fn lacks_replicas(&self, name: &str, info: &TopicInfo) -> bool {
-        !info.is_replicated() && self.admin.requires_replicas(name)
     }
 
     /// The list of all topics omits those that are denied, so it is doubted if more than `missing_max` are missing.
@@ -215,16 +252,19 @@ impl MetadataWorker {
         request(&self.admin)
     }
 
-    fn respond_topic(&mut self, name: Arc<str>, mut info: Result<TopicInfo, TopicProblem>) {
-        if info.as_ref().is_ok_and(|info| self.lacks_replicas(&name, info)) {
-            let text =
-                "it has a single replica in a cluster of several brokers, so one disk failure would lose its records";
-            info = Err(TopicProblem::new(SINGLE_REPLICA, text));
+    fn respond_topic(&mut self, name: Arc<str>, info: Result<TopicInfo, TopicProblem>) {
+        let info = info.and_then(|info| self.admin.place(&name, info));
+        self.respond_placed(name, info);
+    }
+
+    fn respond_placed(&mut self, name: Arc<str>, info: Result<TopicInfo, TopicProblem>) {
+        if let Ok(info) = info {
+            self.known.insert(name.clone(), info);
+            self.unidentified.push(name.clone());
+        } else {
+            self.known.remove(&name);
+            self.admin.cluster.placements.set_problems(&name, None, false);
         }
-        match info {
-            Ok(info) => self.known.insert(name.clone(), info),
-            Err(_) => self.known.remove(&name),
-        };
         self.respond(Response::Topic { name, info });
     }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rdkafka::admin::{ConfigResource, ConfigSource};
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use super::client::{AdminClient, REQUEST_TIMEOUT, setting};
+use super::client::{AdminClient, MIN_INSYNC_REPLICAS, REQUEST_TIMEOUT, setting};
 use super::creation;
 use crate::config::TopicsCreate;
 use crate::kafka::metadata::UNCLEAN_ELECTION;
@@ -16,6 +17,10 @@ use crate::kafka::refusal::{SINGLE_REPLICA, TopicProblem};
 const SAFE_REPLICATION: (i32, i32) = (3, 2);
 /// Selects the broker's default replication factor, in `topics.create` as in Kafka's protocol.
 const DEFAULT_REPLICATION: i16 = -1;
+/// Leaves the number of partitions to the controller.
+const DEFAULT_PARTITIONS: i32 = -1;
+/// A topic with at least three replicas requires this many, so that no acknowledged record is on a single disk.
+const SAFE_MIN_INSYNC: usize = 2;
 
 /// The topics that could not be created, each with the reason.
 type Refusals = BTreeMap<Arc<str>, TopicProblem>;
@@ -26,26 +31,36 @@ impl AdminClient {
         let Some(first) = names.first() else { return Refusals::new() };
         match self.settings.topics.create {
             TopicsCreate::Never => Refusals::new(),
-            TopicsCreate::Broker => match self.defaults_with_single_replica(first) {
-                Some(BrokerDefaults { creates_topics: true, partitions }) => self.create_replicated(names, partitions),
-                Some(_) => Refusals::new(),
-                None => self.let_broker_create(names),
+            TopicsCreate::Broker => match self.defaults_for_replicated(first) {
+                Some(BrokerDefaults { replication: Some(_), .. }) | None => self.let_broker_create(names),
+                Some(BrokerDefaults { creates_topics: false, .. }) => Refusals::new(),
+                Some(BrokerDefaults { partitions, .. }) => {
+                    self.create_replicated(names, partitions.unwrap_or(DEFAULT_PARTITIONS))
+                }
             },
             TopicsCreate::Create { replication: 1, .. } if self.requires_replicas(first) => {
                 let text =
                     "it is missing, and topics.create would give it a single replica in a cluster of several brokers";
                 refuse_all(names, &TopicProblem::new(SINGLE_REPLICA, text))
             }
+            // The controller would apply its own default, which may be a single replica.
             TopicsCreate::Create { partitions, replication: DEFAULT_REPLICATION }
-                if self.defaults_with_single_replica(first).is_some() =>
+                if let Some(defaults) = self.defaults_for_replicated(first) =>
             {
-                self.create_replicated(names, partitions.into())
+                match defaults.replication {
+                    Some(replication) => self.create_as_specified(names, partitions, replication),
+                    None => self.create_replicated(names, partitions.into()),
+                }
             }
             TopicsCreate::Create { partitions, replication } => {
-                let refusals = self.create(names, (partitions.into(), replication.into()), false);
-                with_context(refusals, "it is missing and could not be created as topics.create specifies")
+                self.create_as_specified(names, partitions, replication)
             }
         }
+    }
+
+    fn create_as_specified(&self, names: &[Arc<str>], partitions: u16, replication: i16) -> Refusals {
+        let refusals = self.create(names, (partitions.into(), replication.into()), false);
+        with_context(refusals, "it is missing and could not be created as topics.create specifies")
     }
 
     /// Checks whether the brokers would create such a topic.
@@ -57,19 +72,27 @@ impl AdminClient {
         self.create(&[name.into()], shape, true).into_values().next().map_or(Ok(()), Err)
     }
 
-    /// Returns the brokers' defaults if they are known to give this topic fewer replicas than it needs.
-    fn defaults_with_single_replica(&self, topic: &str) -> Option<BrokerDefaults> {
+    /// Returns the brokers' defaults if this topic needs several replicas, and the ACLs reveal them.
+    fn defaults_for_replicated(&self, topic: &str) -> Option<BrokerDefaults> {
         if !self.requires_replicas(topic) {
             return None;
         }
         let settings = self.broker_settings()?;
-        if setting::<i16>(&settings, "default.replication.factor")? > 1 {
-            return None;
-        }
+        let replication: i16 = setting(&settings, "default.replication.factor")?;
         Some(BrokerDefaults {
             creates_topics: setting(&settings, "auto.create.topics.enable")?,
-            partitions: setting(&settings, "num.partitions")?,
+            partitions: explicit_partitions(&settings),
+            replication: if replication > 1 { Some(replication) } else { None },
         })
+    }
+
+    /// Returns whether a topic with this replication factor would acknowledge a record that only one replica has.
+    fn lacks_min_insync(&self, replication: i32) -> bool {
+        if replication < SAFE_REPLICATION.0 {
+            return false;
+        }
+        let of_broker = self.broker_settings().and_then(|settings| setting::<usize>(&settings, MIN_INSYNC_REPLICAS));
+        of_broker.is_none_or(|least| least < SAFE_MIN_INSYNC)
     }
 
     fn create_replicated(&self, names: &[Arc<str>], partitions: i32) -> Refusals {
@@ -103,9 +126,12 @@ impl AdminClient {
         let configured = &self.settings.topics.config;
         let mut safe = configured.clone();
         safe.entry(UNCLEAN_ELECTION.to_owned()).or_insert_with(|| "false".to_owned());
+        if !names.is_empty() && self.lacks_min_insync(shape.1) {
+            safe.entry(MIN_INSYNC_REPLICAS.to_owned()).or_insert_with(|| SAFE_MIN_INSYNC.to_string());
+        }
         let mut refusals = self.request_creation(names, shape, &safe, validate_only);
         if safe != *configured {
-            // Some hosted services do not let clients choose this setting, and their error codes differ.
+            // Some hosted services do not let clients choose these settings, and their error codes differ.
             let refused = take_names(&mut refusals, is_refused_setting);
             refusals.extend(self.request_creation(&refused, shape, configured, validate_only));
         }
@@ -144,7 +170,16 @@ impl AdminClient {
 /// How the brokers treat a request for a missing topic.
 struct BrokerDefaults {
     creates_topics: bool,
-    partitions: i32,
+    /// This is `None` if the brokers leave it to the controller.
+    partitions: Option<i32>,
+    /// This is `None` unless the brokers' own default is above one.
+    replication: Option<i16>,
+}
+
+/// A broker on which the setting is not set reports Kafka's default, although the controller's value then applies.
+fn explicit_partitions(settings: &ConfigResource) -> Option<i32> {
+    const NAME: &str = "num.partitions";
+    if settings.get(NAME)?.source == ConfigSource::Default { None } else { setting(settings, NAME) }
 }
 
 fn refuse_all(names: &[Arc<str>], problem: &TopicProblem) -> Refusals {

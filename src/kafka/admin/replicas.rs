@@ -1,5 +1,5 @@
-//! Decides whether a topic with a single replica may receive records. Such a topic loses acknowledged records with one
-//! disk, so it is refused in a cluster that has several brokers, unless the operator has accepted that risk.
+//! Decides whether a topic needs several replicas. A topic with one loses acknowledged records with one disk, so it
+//! needs more in a cluster that has several brokers, unless the operator has accepted that risk.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

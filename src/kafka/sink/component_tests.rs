@@ -74,6 +74,7 @@ pub(super) fn record(lsn: u64) -> Record {
 fn info(partitions: u32) -> TopicInfo {
     TopicInfo {
         partitions,
+        key_partitions: partitions,
         replication: 3,
         max_message_bytes: None,
         min_insync_replicas: None,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::ticket_map::TicketMap;
 use crate::kafka::TopicIndex;
-use crate::message::router::Record;
+use crate::message::router::{PartitionCounts, Record};
 
 /// A queue that no event has woken is retried at this interval.
 const RETRY_EVERY: Duration = Duration::from_millis(20);
@@ -38,7 +38,7 @@ pub(crate) struct HeldRecords {
     /// The tickets of each queue that is not empty.
     queues: BTreeMap<HoldQueueId, BTreeSet<usize>>,
     /// The number of partitions that each topic had when its records were put into partition queues.
-    partition_counts: BTreeMap<TopicIndex, u32>,
+    partition_counts: BTreeMap<TopicIndex, PartitionCounts>,
     woken: BTreeSet<HoldQueueId>,
     retry_at: Option<Instant>,
 }
@@ -116,9 +116,9 @@ impl HeldRecords {
         woken
     }
 
-    /// Notes the topic's current number of partitions. If it has changed, keys have moved, so the records in the
+    /// Notes the topic's current numbers of partitions. If one has changed, keys have moved, so the records in the
     /// topic's partition queues return to its topic queue. Returns whether any record did.
-    pub(crate) fn update_partition_count(&mut self, topic: TopicIndex, count: u32) -> bool {
+    pub(crate) fn update_partition_count(&mut self, topic: TopicIndex, count: PartitionCounts) -> bool {
         let before = self.partition_counts.insert(topic, count);
         let has_changed = before.is_some_and(|before| before != count);
         if !has_changed {
@@ -177,6 +177,10 @@ pub(crate) fn detached(mut record: Record) -> Record {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn counts(all: u32) -> PartitionCounts {
+        PartitionCounts { all, for_keys: all }
+    }
     use proptest::prelude::*;
 
     const A: TopicIndex = TopicIndex(1);
@@ -254,11 +258,11 @@ mod tests {
     #[test]
     fn a_new_partition_count_returns_the_records_to_the_topic_queue() {
         let mut held = HeldRecords::default();
-        assert!(!held.update_partition_count(A, 2));
+        assert!(!held.update_partition_count(A, counts(2)));
         held.push(HoldQueueId::Partition(A, 1), 1, A, record(1));
         held.push(HoldQueueId::Partition(A, 0), 2, A, record(2));
-        assert!(!held.update_partition_count(A, 2));
-        assert!(held.update_partition_count(A, 3));
+        assert!(!held.update_partition_count(A, counts(2)));
+        assert!(held.update_partition_count(A, counts(3)));
         assert_eq!(take_all(&mut held, HoldQueueId::Topic(A)), [1, 2]);
     }
 
@@ -280,7 +284,7 @@ mod tests {
                     }
                     3 => prop_assert_eq!(held.remove(ticket).is_some(), expected.remove(&ticket)),
                     4 => held.move_to_main(topic),
-                    5 => _ = held.update_partition_count(topic, number),
+                    5 => _ = held.update_partition_count(topic, counts(number)),
                     _ => held.move_all_to_main(),
                 }
                 prop_assert!(held.iter().map(|(ticket, _)| ticket).eq(expected.iter().copied()));

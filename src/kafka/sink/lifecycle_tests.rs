@@ -144,6 +144,7 @@ impl Fixture {
         let topic = sink.topics.id(&"t".into());
         let info = TopicInfo {
             partitions: PARTITIONS,
+            key_partitions: PARTITIONS,
             replication: 3,
             max_message_bytes: Some(300_000),
             min_insync_replicas: None,

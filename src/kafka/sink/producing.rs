@@ -89,10 +89,10 @@ impl KafkaSink {
             }
         };
         let held = &mut self.pending.held;
-        if held.update_partition_count(topic, info.partitions) {
+        if held.update_partition_count(topic, info.counts()) {
             return SendResult::Wait(HoldQueueId::Topic(topic));
         }
-        let partition = record.partition_hash % info.partitions.max(1);
+        let partition = record.partition(self.partitioner, info.counts());
         let queue = HoldQueueId::Partition(topic, partition);
         let would_overtake = held.first(queue).is_some_and(|first| first < ticket);
         if would_overtake && !injected_bug!(OvertakesItsPartition) {

@@ -188,7 +188,7 @@ impl Topics {
         let topic = &mut self.list[id.0 as usize];
         _ = if info.is_ok() { self.unresolved.remove(&id) } else { self.unresolved.insert(id) };
         match (info, topic.info()) {
-            (Ok(info), Some(known)) if known.partitions != info.partitions && !idle => topic.deferred = Some(info),
+            (Ok(info), Some(known)) if known.counts() != info.counts() && !idle => topic.deferred = Some(info),
             (Ok(info), _) => topic.update(info),
             (Err(problem), _) => {
                 // A creation also fails while a broker is down, which must neither stop the relay nor park for good.
@@ -223,6 +223,15 @@ impl Topics {
         }
         if let state @ TopicState::Known(_) = &mut self.list[id.0 as usize].state {
             *state = TopicState::Unknown;
+        }
+    }
+
+    /// Asks again about the topics that have got more partitions, because another relay may have moved their keys.
+    pub(crate) fn doubt_grown(&mut self) {
+        for topic in &mut self.list {
+            if topic.info().is_some_and(|info| info.key_partitions < info.partitions) {
+                topic.state = TopicState::Unknown;
+            }
         }
     }
 
@@ -283,7 +292,9 @@ impl Topic {
         let topic = &*self.name;
         let partitions = info.partitions;
         let count = counted(info.partitions.into(), "partition");
-        if let Some(before) = self.info().map(|known| known.partitions).filter(|before| *before != partitions) {
+        if let Some(before) = self.info().map(|known| known.key_partitions)
+            && before != info.key_partitions
+        {
             tracing::warn!(
                 topic,
                 before,

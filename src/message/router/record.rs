@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::partition;
+use crate::config::Partitioner;
 use crate::message::outbox::QuotedBytes;
 
 /// A Kafka record that is ready to be produced.
@@ -15,13 +17,29 @@ pub struct Record {
     pub value: Option<Bytes>,
     /// The headers in the order in which they are written. A name may repeat.
     pub headers: Vec<Header>,
-    /// The partition is `partition_hash % partitions`, once the topic's count is known.
+    /// See [`Record::partition`].
     pub partition_hash: u32,
     /// Milliseconds since 1970. If it is `None`, the record gets the time at which it is sent.
     pub timestamp: Option<NonZeroI64>,
 }
 
+/// The numbers of a topic's partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartitionCounts {
+    pub all: u32,
+    /// This is lower while added partitions are not accepted.
+    pub for_keys: u32,
+}
+
 impl Record {
+    /// Returns the hash modulo the number of partitions. Only a record that its key has placed has a partition to keep.
+    pub fn partition(&self, partitioner: Partitioner, counts: PartitionCounts) -> u32 {
+        let follows_key = |key: &Bytes| partition::hash(partitioner, key) == self.partition_hash;
+        let stays = counts.for_keys < counts.all && self.key.as_ref().is_some_and(follows_key);
+        let count = if stays { counts.for_keys } else { counts.all };
+        self.partition_hash % count.max(1)
+    }
+
     /// Identifies the record for a log line, without its key or its headers.
     pub fn describe(&self, message_id: Option<&[u8]>) -> String {
         let id = message_id.map(|id| format!("message_id {}, ", QuotedBytes(id))).unwrap_or_default();

@@ -8,6 +8,7 @@ use crate::database::state::checkpoint::CheckpointWriter;
 use crate::database::state::receipts::ReceiptStore;
 use crate::features::predecessor::debezium::connector_watch::ConnectorWatch;
 use crate::features::scheduled::scheduler::Scheduler;
+use crate::features::used_topics::TopicWatch;
 use crate::parking::messages::ParkedStore;
 use crate::relay::control::list_watch::ListWatch;
 use crate::relay::control::recovery_notes::RecoveryNoteWriter;
@@ -32,6 +33,7 @@ pub(crate) struct ControlContext {
     pub connectors: ConnectorWatch,
     pub status: StatusWriter,
     pub notes: RecoveryNoteWriter,
+    pub topics: TopicWatch,
     /// None in a run that ends by itself.
     pub scheduler: Option<Scheduler>,
 }

@@ -93,6 +93,7 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn write_settled(&mut self, session: &SqlSession) -> Answer<()> {
+        within(self.context.topics.poll(session)).await?;
         Ok(self.context.notes.write_with_receipts(session, &self.context.receipts).await?)
     }
 
@@ -236,7 +237,8 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn write_status(&mut self, session: &SqlSession) -> Answer<()> {
-        let ControlContext { notes, status, outbox, .. } = &mut self.context;
+        let ControlContext { notes, status, outbox, topics, .. } = &mut self.context;
+        within(topics.poll(session)).await?;
         within(notes.write(session, &SettledRows::default())).await?;
         within(status.poll(session, &outbox.postgres.slot)).await?;
         Ok(())

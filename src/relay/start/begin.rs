@@ -18,6 +18,7 @@ use crate::features::phantoms::TopicNoteWriter;
 use crate::features::predecessor::debezium::connector_watch::ConnectorWatch;
 use crate::features::scheduled::DueEvents;
 use crate::features::scheduled::scheduler::Scheduler;
+use crate::features::used_topics::TopicWatch;
 use crate::parking::gaps::{self, Gap};
 use crate::parking::messages::ParkedStore;
 use crate::parking::queues::ParkedQueues;
@@ -112,9 +113,10 @@ impl SessionStarter {
             ParkedStore { slot, system_identifier, epoch, holder: Some(self.resume_state.holder().to_owned()) };
         let queues = self.parked_queues(control, tables, &parked).await?;
         let outbox_name = self.outbox.postgres.outbox_name().to_owned();
+        let topics = TopicWatch::begin(control, &outbox_name, self.placements.clone(), self.telemetry.clone()).await?;
         let receipts = ReceiptStore { outbox_name, queue: self.receipts.clone() };
         let policies = ReceiptPolicy::read_all(control, &plan.tables).await?;
-        Ok((SessionStores { writer, parked, receipts, policies, gaps }, queues))
+        Ok((SessionStores { writer, parked, receipts, policies, gaps, topics }, queues))
     }
 
     /// Makes this relay the holder of the checkpoint, unless that has changed since the inspection.
@@ -153,7 +155,7 @@ impl SessionStarter {
     /// Assembles the components that the control connection drives.
     fn control_context(&mut self, plan: StartPlan, stores: SessionStores) -> Result<ControlContext, StartBlocked> {
         let Inspection { version, identity, fingerprint, recorded, .. } = plan.inspection;
-        let SessionStores { writer, parked, receipts, policies, gaps } = stores;
+        let SessionStores { writer, parked, receipts, policies, gaps, topics } = stores;
         let (outbox, telemetry) = (&self.outbox, &self.telemetry);
         let mut list = None;
         if outbox.kind().tables_can_change() {
@@ -161,7 +163,7 @@ impl SessionStarter {
             list = Some(ListWatch::new(outbox.clone(), joiner.clone(), gaps));
         }
         let hosts = self.connector.hosts().map_err(ConnectError::from)?;
-        let topics = TopicNoteWriter::new(outbox, telemetry.clone());
+        let topic_notes = TopicNoteWriter::new(outbox, telemetry.clone());
         Ok(ControlContext {
             outbox: outbox.clone(),
             server: identity,
@@ -174,7 +176,8 @@ impl SessionStarter {
             list,
             connectors: ConnectorWatch::new(telemetry.clone(), plan.take_over),
             status: StatusWriter::new(telemetry.clone(), self.resume_state.holder(), self.outbox.http.listen),
-            notes: RecoveryNoteWriter::new(outbox, &plan.tables, hosts, topics),
+            notes: RecoveryNoteWriter::new(outbox, &plan.tables, hosts, topic_notes),
+            topics,
             scheduler: (!self.until_caught_up).then(|| Scheduler::new(self.connector.clone(), telemetry.clone())),
         })
     }
@@ -198,4 +201,5 @@ struct SessionStores {
     policies: Vec<Arc<ReceiptPolicy>>,
     /// The open gaps.
     gaps: Vec<Gap>,
+    topics: TopicWatch,
 }

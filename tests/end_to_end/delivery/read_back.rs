@@ -78,7 +78,7 @@ fn kills_under_load_cause_no_duplicates() {
     assert!(report.repeated.is_empty(), "{report}");
 }
 
-/// Adding partitions moves keys. A row whose record is in the key's former partition is published again, and no row is
+/// Accepted partitions move keys. A row whose record is in the key's former partition is published again, and no row is
 /// lost.
 #[test]
 fn partitions_added_after_a_kill_lose_no_row() {
@@ -91,6 +91,9 @@ fn partitions_added_after_a_kill_lose_no_row() {
     let relay = fixture.walpost("run").spawn();
     let mut expected = workload.run();
     relay.wait_published(expected.len() as u64, seconds(40));
+    wait_for(seconds(40), "both topics to be stored", || {
+        fixture.sql().number("select count(*) from walpost.topics") == 2
+    });
     let _held = relay.hold_at("checkpoint");
     let before = relay.published();
     expected.extend(workload.run());
@@ -99,6 +102,7 @@ fn partitions_added_after_a_kill_lose_no_row() {
     for topic in workload.topics() {
         kafka.add_partitions(&topic, 7);
     }
+    fixture.walpost("setup --accept-partitions").succeeds(seconds(60));
     expected.extend(workload.run());
     fixture.catch_up(seconds(60));
     let report = kafka.verify(&workload, &expected);

@@ -117,7 +117,7 @@ fn a_topic_limit_lowered_under_load_causes_few_restarts_and_no_loss_slow() {
     kafka.verify(&workload, &expected).assert_exactly_once();
 }
 
-/// Keys move to other partitions, so their order holds only before and after the change. No row is lost or duplicated,
+/// Keys may move to other partitions here, so their order holds only before and after the change. No row is lost or duplicated,
 /// and the relay does not stop.
 #[test]
 fn partitions_added_under_load_lose_and_duplicate_nothing_slow() {
@@ -128,7 +128,7 @@ fn partitions_added_under_load_lose_and_duplicate_nothing_slow() {
         kafka.create_topic(&topic, 2, &[]);
     }
     let load = workload.start();
-    let relay = fixture.walpost("run").spawn();
+    let relay = fixture.walpost("run").env("WALPOST_ROUTE_ON_MOVED_KEYS", "continue").spawn();
     relay.wait_published(1_000, seconds(40));
     for topic in workload.topics() {
         kafka.add_partitions(&topic, 7);

@@ -14,6 +14,20 @@ fn values(kafka: &Kafka, topic: &str) -> String {
     String::from_utf8(values.collect()).expect("digits")
 }
 
+/// Another test calls this with its cluster of three brokers, which takes long to start.
+pub(super) fn assert_created_topics_need_two_disks(postgres: &Postgres, kafka: &Kafka) {
+    let fixture = OutboxFixture::new(postgres, kafka, TablePreset::Walpost);
+    for (topic, config, least) in [("safe", "retention.ms=86400000", "2"), ("chosen", "min.insync.replicas=1", "1")] {
+        insert(&fixture, topic, 1);
+        let relay = fixture.walpost("run --until-caught-up --topics-create partitions=1,replication=-1");
+        relay.env("WALPOST_TOPICS_CONFIG", config).succeeds(seconds(60));
+        assert_eq!(
+            (kafka.replica_counts(topic), &*kafka.topic_setting(topic, "min.insync.replicas")),
+            (vec![3], least)
+        );
+    }
+}
+
 #[test]
 fn events_wait_until_their_topic_has_several_replicas_slow() {
     let kafka = Kafka::builder().brokers(2).heap("256m").property("default.replication.factor=1").start();
@@ -47,6 +61,12 @@ fn events_wait_until_their_topic_has_several_replicas_slow() {
     kafka.reassign("old", &[1, 2]);
     relay.wait_published(3, seconds(60));
     assert_eq!(values(&kafka, "old"), "12");
+    // A topic in use keeps its events.
+    insert(&fixture, "accepted", 2);
+    relay.wait_published(4, seconds(60));
+    relay.wait_status(seconds(60), "the warning", |status| {
+        status["warnings"].as_array()?.iter().any(|warning| warning["name"] == "single_replica").then_some(())
+    });
     relay.stop();
 
     let relay = fixture.walpost("run --topics-create partitions=1,replication=1").spawn();

@@ -119,6 +119,7 @@ fn a_partition_without_a_leader_is_named_and_delays_only_its_own_rows_also_after
     let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let topic = fixture.name.as_str();
+    super::single_replica::assert_created_topics_need_two_disks(&postgres, &kafka);
     kafka.create_topic_with_replicas(topic, &[&[1], &[3]]);
     let keys = [0, 1].map(|wanted| (0..).find(|key: &u32| partition(key.to_string().as_bytes(), 2) == wanted).unwrap());
     let insert = |number: u32| {

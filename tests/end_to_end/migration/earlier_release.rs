@@ -62,7 +62,6 @@ fn this_release_takes_over_from_each_earlier_one() {
 
 fn take_over(previous: &Path) {
     let is_since = |commit| releases_since(commit).iter().any(|release| release == previous);
-    let has_current_format = is_since("9be9139");
     let waits_for_earlier_rows = is_since("1f42372");
     let postgres = Postgres::start_major(MAJOR);
     for (has_uuid, setup) in
@@ -94,11 +93,9 @@ fn take_over(previous: &Path) {
         // The new release stands by, and takes over with a backlog and a parked message.
         outbox.use_program(None);
         let new = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
-        if !has_current_format {
-            new.wait_log("has an earlier format", seconds(40));
-            assert!(!new.readyz().0, "a rolling update must halt");
-            outbox.run("setup");
-        }
+        new.wait_log("has an earlier format", seconds(40));
+        assert!(!new.readyz().0, "a rolling update must halt");
+        outbox.run("setup");
         new.wait_state("standby", seconds(40));
         outbox.add("beside");
         outbox.wait_horizon();
@@ -138,6 +135,7 @@ fn the_leader_can_change_in_both_directions_during_a_rolling_update() {
     outbox.wait_in_table(UNMARKED, "large");
 
     outbox.use_program(None);
+    outbox.walpost("setup").env("WALPOST_DATABASE_URL", postgres.url(&outbox.name)).succeeds(seconds(60));
     // Only the new relay has an age for pruning, which is too high to delete a row.
     let new = outbox.walpost("run").env("WALPOST_PRUNE_OLDER_THAN", "3650d");
     for (successor, payload) in [(&new, "new"), (&old, "old"), (&new, "last")] {
@@ -170,7 +168,7 @@ fn the_events_that_an_earlier_release_has_deferred_arrive_in_order() {
         relay.stop();
         deferral::add_late(&outbox, 801..=810);
         Kafka::shared().create_topic(&late, 1, &[]);
-        outbox.use_program(None);
+        outbox.upgrade();
         outbox.catch_up();
         let values: Vec<_> = Kafka::shared().read(&[&late]).into_iter().filter_map(|record| record.value).collect();
         assert_eq!(values, (1..=810).map(|number| number.to_string().into_bytes()).collect::<Vec<_>>());
@@ -197,7 +195,7 @@ fn this_release_completes_the_recovery_of_an_earlier_one() {
         outbox.sql.execute("update outbox_messages set payload = '1' where payload is null");
         outbox.add("3");
 
-        outbox.use_program(None);
+        outbox.upgrade();
         outbox.walpost("prune --older-than 1d --yes").output(seconds(60));
         assert_eq!(outbox.in_table("true"), "1 2 3");
         outbox.catch_up();
@@ -216,7 +214,7 @@ fn an_outbox_with_a_due_column_needs_setup_and_repeats_no_early_row() {
     outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('early', now() + '1 day')");
     outbox.catch_up();
 
-    outbox.use_program(None);
+    outbox.upgrade();
     let setup = outbox.walpost(&format!("setup --grants {role}"));
     let check = outbox.set("DATABASE_URL", &url).walpost("doctor --json").output(seconds(60)).check("table.schedule");
     assert!(check.outcome == "fail" && check.remedy.contains("walpost setup"), "{check:?}");

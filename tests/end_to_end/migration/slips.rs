@@ -32,7 +32,8 @@ fn a_relay_without_the_file_of_the_backfill_says_so() {
     let backfill = in_folder("backfill --where-unpublished --yes -c walpost.toml").succeeds(seconds(60));
     assert!(backfill.stdout.contains("`walpost run -c walpost.toml`"), "{backfill:?}");
 
-    let refused = in_folder("run --until-caught-up").output(seconds(60));
+    let bare = walpost("run --until-caught-up").postgres(&postgres, &outbox.name).kafka(Kafka::shared());
+    let refused = bare.slot(&outbox.name).installed_at(folder.join("walpost")).output(seconds(60));
     let missing = ["settings of the backfill are missing", "./walpost.toml exists, but is not read"];
     assert!(refused.code == 78 && missing.iter().all(|text| refused.stderr.contains(text)), "{refused:?}");
 

@@ -226,3 +226,32 @@ fn rows_are_no_phantoms_if_only_the_joining_of_their_table_is_lost_slow() {
     pair.walpost("run --until-caught-up").succeeds(seconds(60));
     pair.assert_listed("phantoms", 2);
 }
+
+#[test]
+fn a_restore_that_keeps_the_timeline_is_reported_with_the_records_since_its_checkpoint() {
+    let mut postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
+    outbox.set("AUTO_RECOVER", "always").run("setup");
+    let relay = outbox.walpost("run").spawn();
+    outbox.add("kept");
+    outbox.wait_horizon();
+    let kept = postgres.keep_disk();
+    postgres.start();
+    outbox.sql = postgres.sql(&outbox.name);
+    outbox.add("undone");
+    outbox.wait_horizon();
+    assert!(outbox.run("phantoms").stdout.contains("no phantoms"), "a restart is no restore");
+
+    postgres.stop(ShutdownMode::Fast, seconds(30));
+    postgres.put_back(&kept);
+    postgres.drop_slots();
+    postgres.start();
+    outbox.sql = postgres.sql(&outbox.name);
+    outbox.add("later");
+    outbox.wait_first_arrivals("kept undone later");
+    let listed = outbox.walpost("phantoms --json").output(seconds(60));
+    assert!(listed.code == 1 && listed.stderr.contains("without a new timeline"), "{listed:?}");
+    let records = listed.json()["failovers"][0]["records"].clone();
+    assert_eq!(Vec::from_iter(records.as_array().expect("records").iter().map(|it| &it["value"])), ["undone"]);
+    relay.stop();
+}

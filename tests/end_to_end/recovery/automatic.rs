@@ -87,9 +87,12 @@ fn a_relay_waits_if_the_table_may_lack_rows_or_the_outbox_is_another_slow() {
 
 #[test]
 fn a_dropped_slot_is_replaced_only_with_always_and_only_at_the_same_address() {
-    let postgres = Postgres::start_major(19);
+    let mut postgres = Postgres::start_major(19);
     let mut outbox = with_dropped_slot(&postgres, &[]);
     assert_waits(outbox.set("AUTO_RECOVER", "safe"), "on purpose");
+    postgres.stop(ShutdownMode::Fast, seconds(30));
+    postgres.start();
+    outbox.sql = postgres.sql(&outbox.name);
     let proxy = Proxy::before(postgres.port);
     let (own, other) = (postgres.url(&outbox.name), postgres.url_by(&proxy, &outbox.name));
     let refusal = outbox.set("AUTO_RECOVER", "always").set("DATABASE_URL", &other).refuses("run --until-caught-up", 78);

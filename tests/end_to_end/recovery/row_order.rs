@@ -149,6 +149,36 @@ fn a_recovery_warns_if_commit_timestamps_began_after_its_horizon() {
     assert!(!outbox.run("recover --yes").stdout.contains("can reorder"));
 }
 
+/// Hibernate inserts the event before it locks the aggregate, so the ids need not be in the order of the commits.
+#[test]
+fn commit_timestamps_take_precedence_over_ids_unless_an_update_has_changed_them() {
+    let postgres = Postgres::builder(MAJOR).conf("track_commit_timestamp = on").start();
+    let inserted_by = "inserted_by bigint not null default pg_current_xact_id()::text::bigint";
+    for (columns, is_updated, expected) in
+        [("", false, "fast slow last"), (inserted_by, true, "fast slow last"), ("", true, "slow fast last")]
+    {
+        let outbox = ShortPayloadOutbox::new(&postgres, columns);
+        outbox.run("setup");
+        let relay = outbox.walpost("run").spawn();
+        outbox.add("first");
+        outbox.wait_horizon();
+        relay.stop();
+        outbox.lose_slots();
+        let slow = postgres.sql(&outbox.name);
+        slow.execute("begin; insert into outbox_messages (payload) values ('slow')");
+        outbox.add("fast");
+        slow.execute("commit");
+        drop(slow);
+        outbox.add("last");
+        if is_updated {
+            outbox.sql.execute("update outbox_messages set payload = payload where payload = 'fast'");
+        }
+        outbox.wait_for_statistics();
+        outbox.run("recover --yes");
+        outbox.wait_first_arrivals(&format!("first {expected}"));
+    }
+}
+
 /// Returns a table without a sequence whose first row is published, on a server that invalidates slots early.
 fn without_order(postgres: &Postgres, settings: &str) -> ShortPayloadOutbox {
     let columns = format!("message_id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS}");

@@ -3,6 +3,9 @@
 use kit::*;
 
 const SLOTS: &str = "select count(*) from pg_replication_slots where database = current_database()";
+const TO_FORMAT_6: &str =
+    "alter table walpost.checkpoint drop server_started_at, drop rewound_at; drop table walpost.topics;
+    update walpost.schema_version set format = 6";
 const TO_FORMAT_4: &str = "alter table walpost.checkpoint drop notes; alter table walpost.first_rows drop id_column;
     drop table walpost.take_overs, walpost.table_lists, walpost.joining_rows, walpost.last_rows";
 
@@ -68,4 +71,42 @@ fn a_relay_waits_for_the_owner_to_upgrade_an_earlier_format_and_to_restore_a_pri
     outbox.refuses("run --until-caught-up", 78);
     outbox.run("run --setup --until-caught-up");
     assert_eq!(outbox.published(), "1 2");
+}
+
+#[test]
+fn the_new_tables_of_format_7_get_the_privileges_of_the_checkpoint_and_no_other_table_changes() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let (role, url) = outbox.role(&postgres);
+    outbox.run(&format!("setup --grants {role}"));
+    outbox.sql.execute(TO_FORMAT_6);
+    outbox.sql.execute(
+        "create role monitor; create role application; grant select on walpost.checkpoint to monitor;
+         alter default privileges grant all on tables to application",
+    );
+    outbox.refuses("run --until-caught-up", 78);
+    outbox.run("setup");
+    let may = |role: &str, privilege: &str, table: &str| {
+        outbox.sql.is_true(&format!("select has_table_privilege('{role}', 'walpost.{table}', '{privilege}')"))
+    };
+    assert!(may("monitor", "select", "topics") && !may("monitor", "update", "topics"));
+    assert!(!may("monitor", "select", "unsent_messages") && !may("application", "update", "topics"));
+    assert_eq!(outbox.sql.value("select version || ' ' || format from walpost.schema_version"), "2 7");
+    outbox.add("1");
+    outbox.walpost("run --until-caught-up").env("WALPOST_DATABASE_URL", &url).succeeds(seconds(60));
+    assert_eq!(outbox.published(), "1");
+}
+
+#[test]
+fn the_created_table_can_be_backfilled_before_any_run() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, "select");
+    outbox.sql.execute(&outbox.run("setup --print --without-slot --create-table").stdout);
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('a', 'a', 'A', '1')",
+    );
+    outbox.run("setup");
+    outbox.run("backfill --where-unpublished --yes");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "1");
 }

@@ -355,6 +355,7 @@ impl WorldState {
             let replication = if self.plan.replication_wait < Duration::from_millis(8) { 1 } else { 3 };
             let info = TopicInfo {
                 partitions: topic.partitions.len() as u32,
+                key_partitions: topic.partitions.len() as u32,
                 replication,
                 max_message_bytes: Some(topic.limit_bytes),
                 min_insync_replicas: Some(replication.min(2)),

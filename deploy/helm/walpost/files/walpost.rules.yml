@@ -163,6 +163,21 @@ groups:
           runbook: docs/alerts.md#walpostnoleader
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostnoleader'
 
+      # Unlike WalpostNoLeader, this fires for a standby beside a healthy leader, because it could not take over.
+      - alert: WalpostCannotStart
+        expr: >-
+          (walpost_state{state="starting"} == 1)
+          * ignoring (shard, state, relay, database, slot) group_left (relay, database, slot) walpost:relay_info:latest
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The relay {{ $labels.instance }} of {{ $labels.relay }} ({{ $labels.database }}) cannot start"
+          description: >-
+            This relay neither publishes nor stands by, so it cannot replace a leader that fails. Its /readyz gives the
+            cause and the remedy.
+          runbook: docs/alerts.md#walpostcannotstart
+          runbook_url: 'http://{{ $labels.instance }}/runbook#walpostcannotstart'
+
       # An outbox counts as retired an hour after its targets have left the scrape configuration. It has only moved if
       # a relay of the same job has its name, unless that is the default. If no relay remains at all, the alert continues
       # to fire without the labels of an outbox.
@@ -470,8 +485,8 @@ groups:
         annotations:
           summary: "Cleanup of the outbox of {{ $labels.relay }} ({{ $labels.database }}) is failing"
           description: >-
-            The relay is configured to mark or delete published rows, but every attempt fails. Events are still being
-            published.
+            The relay is configured to mark or delete published rows, but every attempt fails, or the table rejects some
+            rows. Events are still being published.
           runbook: docs/alerts.md#walpostcleanupfailing
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostcleanupfailing'
 
@@ -506,6 +521,38 @@ groups:
             `walpost status` to see the cause.
           runbook: docs/alerts.md#walpostringstalled
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostringstalled'
+
+      - alert: WalpostAddedPartitions
+        expr: >-
+          max without (instance, pod, name, shard) (
+            (walpost_warning{name="added_partitions"} == 1)
+            * ignoring (name, shard, relay, database, slot) group_left (relay, database, slot) walpost:relay_info:latest
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A topic of {{ $labels.relay }} ({{ $labels.database }}) has partitions that receive no keyed events"
+          description: >-
+            Partitions were added, and each key stays in its former partition so that its events stay in order. When the
+            consumers have caught up, run `walpost setup --accept-partitions`. The relay can keep running.
+          runbook: docs/alerts.md#walpostaddedpartitions
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostaddedpartitions'
+
+      - alert: WalpostSingleReplica
+        expr: >-
+          max without (instance, pod, name, shard) (
+            (walpost_warning{name="single_replica"} == 1)
+            * ignoring (name, shard, relay, database, slot) group_left (relay, database, slot) walpost:relay_info:latest
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A topic of {{ $labels.relay }} ({{ $labels.database }}) has a single replica"
+          description: >-
+            Events are still being published, but the failure of one disk would lose them. Run `walpost status` to see the
+            topics, and give them more replicas.
+          runbook: docs/alerts.md#walpostsinglereplica
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostsinglereplica'
 
       - alert: WalpostOldRelayRunning
         expr: >-

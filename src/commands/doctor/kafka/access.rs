@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::commands::doctor::{CheckResult, CheckSeverity};
 use crate::config::{Settings, TopicsCreate};
 use crate::kafka::admin::commands::AdminCommands;
-use crate::kafka::admin::rights::{TopicAccess, TopicPermissions};
+use crate::kafka::admin::description::{TopicAccess, TopicPermissions};
 use crate::kafka::refusal::{TopicProblem, is_denied};
 
 const NAME: &str = "kafka.rights";

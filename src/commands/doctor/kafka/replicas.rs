@@ -1,28 +1,29 @@
-//! Reports the topics to which a relay does not publish, because they have a single replica in a cluster of several
-//! brokers.
+//! Reports the topics that have a single replica in a cluster of several brokers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::access::SAMPLE;
-use crate::commands::doctor::CheckResult;
+use crate::commands::doctor::{CheckResult, CheckSeverity};
 use crate::config::{OnPoison, Settings, TopicsCreate};
+use crate::database::state::topics;
+use crate::features::used_topics;
 use crate::kafka::refusal::ALLOW_SINGLE_REPLICA;
 
 const NAME: &str = "kafka.replicas";
-const WHY: &str = "the failure of one disk would lose acknowledged records, so walpost does not publish to a topic with \
-                   a single replica, and its events wait";
+const WHY: &str = "the failure of one disk would lose acknowledged records, so walpost publishes to such a topic only \
+                   if it has done so before, and the events for any other wait";
 
 /// The topics that are known to receive records.
 pub(crate) struct UsedTopics {
     pub of_recent_rows: BTreeSet<Arc<str>>,
     /// The topics to which a relay has published. Their rows may have been deleted.
-    pub noted: BTreeSet<String>,
+    pub noted: topics::UsedTopics,
 }
 
 impl UsedTopics {
     fn contains(&self, topic: &str) -> bool {
-        self.of_recent_rows.contains(topic) || self.noted.contains(topic)
+        self.of_recent_rows.contains(topic) || self.noted.contains_key(topic)
     }
 
     /// Returns the `topics` without those that belong to other services. These are the topics outside `topics.prefix`.
@@ -66,16 +67,10 @@ pub(super) fn checks(
     requires_replicas: impl Fn(&str) -> bool,
 ) -> Vec<CheckResult> {
     let mut checks = Vec::new();
-    if single.first().is_some_and(|topic| requires_replicas(topic)) {
-        checks.push(CheckResult::fail(
-            NAME,
-            format!("the cluster has several brokers, but these topics have a single replica: {}", single.join(", ")),
-            WHY,
-            format!(
-                "give every partition of these topics more replicas with kafka-reassign-partitions.sh, or \
-                 {ALLOW_SINGLE_REPLICA}"
-            ),
-        ));
+    if let Some(problem) = used_topics::single_replica(single)
+        && single.first().is_some_and(|topic| requires_replicas(topic))
+    {
+        checks.push(CheckResult::of(CheckSeverity::Fail, NAME, WHY, problem));
     }
     let prefix = settings.topics.prefixed(settings.main.topic.split('{').next().unwrap_or_default());
     let creates_single = matches!(settings.topics.create, TopicsCreate::Create { replication: 1, .. });
@@ -101,7 +96,10 @@ mod tests {
         settings.dead_letter.topic = "dead".into();
         let section = |topic: &str| TableSettings { topic: topic.to_owned(), ..settings.main.clone() };
         settings.sections = [section("{region}.refunds"), section("invoices"), section("{topic}")].into();
-        let used = UsedTopics { of_recent_rows: ["recent".into()].into(), noted: ["earlier".to_owned()].into() };
+        let used = UsedTopics {
+            of_recent_rows: ["recent".into()].into(),
+            noted: [("earlier".into(), Default::default())].into(),
+        };
         let ours = ["outbox.event.order", "eu.refunds", "invoices", "dead", "recent", "earlier"].map(Arc::from);
         let others = ["invoices.old", "payments", "__consumer_offsets"].map(Arc::from);
         assert_eq!(of_outbox(&settings, &used, &[&ours[..], &others].concat()), ours);

@@ -1,6 +1,8 @@
 //! What one process knows about the history of the WAL from its earlier sessions. This module performs no I/O.
 
 use super::{HistoryCheck, ResumeFacts, ResumeVerdict, StreamProgress, judge};
+use crate::database::catalog::DatabaseIdentity;
+use crate::database::catalog::checkpoint::Checkpoint;
 use crate::units::Lsn;
 
 /// The epoch of the last session, with the progress that was made in it.
@@ -38,6 +40,17 @@ impl HistoryMemory {
             _ => return verdict,
         };
         ResumeVerdict::NewEpoch { why: why.to_owned(), start_lsn: Lsn::INVALID }
+    }
+
+    /// Returns the epoch of the last session if the server has since lost WAL of that epoch without a new timeline. Call
+    /// it before [`HistoryMemory::judge`].
+    pub fn rewound_epoch(&self, now: &DatabaseIdentity, checkpoint: Option<&Checkpoint>) -> Option<i64> {
+        let (progress, checkpoint) = (self.progress.as_ref()?, checkpoint?);
+        let is_same_timeline = progress.identity.same_database(now) && progress.identity.timeline == now.timeline;
+        let has_lost_wal = progress.forked(now, Some(checkpoint)) || self.changed_in == self.epoch;
+        let has_moved_back =
+            Some(checkpoint.epoch) < self.epoch || (Some(checkpoint.epoch) == self.epoch && has_lost_wal);
+        if is_same_timeline && has_moved_back { self.epoch } else { None }
     }
 
     pub fn epoch(&self) -> Option<i64> {

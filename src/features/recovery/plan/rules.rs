@@ -50,8 +50,8 @@ pub(super) fn row_range(kind: RecoveryKind<'_>, horizon: Option<u64>) -> RowRang
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TableTraits {
     pub has_mark: bool,
-    /// Whether each published row is deleted.
-    pub is_queue: bool,
+    /// Whether the table cannot hold rows that another relay has published.
+    pub has_no_history: bool,
     /// Whether the table left rows unpublished when it joined. These can be identified without a mark.
     pub is_undecided: bool,
     /// Whether that is true for any table of the outbox.
@@ -71,7 +71,7 @@ pub(super) enum TableHandling {
 impl TableTraits {
     pub(super) fn handling(self, situation: &SlotSituation<'_>, kind: RecoveryKind<'_>) -> TableHandling {
         let is_first_backfill = matches!(kind, RecoveryKind::Backfill) && situation.is_unused;
-        let has_only_unpublished_rows = is_first_backfill && self.is_queue;
+        let has_only_unpublished_rows = is_first_backfill && self.has_no_history;
         let knows_unpublished_rows = self.has_mark || self.is_undecided || has_only_unpublished_rows;
         if knows_unpublished_rows || !kind.skips_marked_rows() {
             TableHandling::Read
@@ -94,7 +94,7 @@ mod tests {
     use crate::units::Lsn;
 
     const PLAIN: TableTraits =
-        TableTraits { has_mark: false, is_queue: false, is_undecided: false, is_any_undecided: false };
+        TableTraits { has_mark: false, has_no_history: false, is_undecided: false, is_any_undecided: false };
 
     fn recover() -> RecoveryKind<'static> {
         Operator(OperatorChoices::default())
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_queue_is_backfilled_only_before_the_first_run() {
-        let queue = TableTraits { is_queue: true, ..PLAIN };
+        let queue = TableTraits { has_no_history: true, ..PLAIN };
         let unused = SlotSituation { is_unused: true, ..used() };
         assert_eq!(queue.handling(&unused, Backfill), Read);
         assert_eq!(queue.handling(&used(), Backfill), NeedsMark);

@@ -34,7 +34,7 @@ fn with_held_table(postgres: &Postgres) -> ShortPayloadOutbox {
     outbox.catch_up();
     assert_eq!(parked(&outbox), 3, "the gap and two rows");
 
-    outbox.use_program(None);
+    outbox.upgrade();
     outbox.sql.execute("insert into billing (payload) values ('later')");
     outbox.add("2");
     assert!(outbox.catch_up().stderr.contains("the rows of public.billing are parked"));
@@ -91,7 +91,7 @@ fn the_gap_of_a_table_is_closed() {
     outbox.sql.execute(&format!("revoke select on tenant_a.outbox from {role}"));
     outbox.refuses("run --until-caught-up", 77);
 
-    outbox.use_program(None);
+    outbox.upgrade();
     add(&outbox, "a3 z3");
     pass_horizon(&outbox);
     let prune = outbox.walpost("prune --older-than 1h --yes").postgres(&postgres, &outbox.name);
@@ -128,7 +128,7 @@ fn cleanup_keeps_the_row_that_a_recovery_with_the_shortcut_has_missed() {
     outbox.catch_up();
     assert_eq!(outbox.published(), "1 2 3", "only the shortcut misses that row");
 
-    outbox.use_program(None);
+    outbox.upgrade();
     outbox.add("4");
     pass_horizon(&outbox);
     outbox.run("prune --older-than 1d --yes");
@@ -149,7 +149,7 @@ fn the_evidence_from_before_a_new_owner_is_kept() {
     outbox.alter_publications("owner to pg_monitor");
     outbox.catch_up();
 
-    outbox.use_program(None);
+    outbox.upgrade();
     outbox.add("2");
     pass_horizon(&outbox);
     outbox.run("prune --older-than 1d --yes");
