@@ -141,7 +141,7 @@ impl RowIdentity {
 
 /// The texts of a key's columns, each followed by a zero byte, which Postgres text cannot contain. A usual integer key
 /// needs no allocation.
-pub(crate) type KeyValues = SmallVec<u8, 16>;
+pub(crate) type KeyValues = SmallVec<[u8; 16]>;
 
 /// Returns `None` if one of the columns is NULL, because such a row cannot be found again.
 pub(super) fn key_values(row: &Row, positions: &[usize]) -> Option<KeyValues> {
@@ -149,7 +149,7 @@ pub(super) fn key_values(row: &Row, positions: &[usize]) -> Option<KeyValues> {
     for position in positions {
         let text = column_bytes(row, *position)?;
         values.reserve_exact(text.len() + 1);
-        values.extend(text);
+        values.extend_from_slice(text);
         values.push(0);
     }
     Some(values)
