@@ -111,6 +111,7 @@ fn the_statements_use_only_known_notes() {
         let statement = std::fs::read_to_string(file.unwrap().path()).unwrap();
         used.extend(key.captures_iter(&statement).map(|found| found[1].to_owned()));
     }
-    let known = [Note::Recovery, Note::Progress, Note::Development, Note::Publication, Note::Snapshots];
+    let known =
+        [Note::Recovery, Note::Progress, Note::Development, Note::Publication, Note::Snapshots, Note::UsedTopics];
     assert_eq!(used, BTreeSet::from(known.map(|note| note.key().to_owned())));
 }

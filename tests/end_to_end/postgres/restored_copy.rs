@@ -97,9 +97,12 @@ fn a_dump_restored_on_another_server_needs_all_rows_slow() {
     };
     assert!(dump.status.success(), "{}", String::from_utf8_lossy(&dump.stderr));
     let dump = String::from_utf8_lossy(&dump.stdout);
-    let without_psql_commands: Vec<&str> = dump.lines().filter(|line| !line.starts_with('\\')).collect();
+    // The newest minor releases keep a version in each column's options. An older `pg_dump` copies it, and an older
+    // server rejects it.
+    let is_portable = |line: &&str| !line.starts_with('\\') && !line.contains("SET (pg_attver=");
+    let statements: Vec<&str> = dump.lines().filter(is_portable).collect();
     let other = Postgres::start_major(MAJOR);
-    other.create_database("restored").execute(&without_psql_commands.join("\n"));
+    other.create_database("restored").execute(&statements.join("\n"));
     adopt_at(&mut outbox, other.url("restored"));
     assert_stops_until_recovered(&outbox, true);
 }

@@ -37,8 +37,8 @@ fn the_prefix_precedes_every_topic_in_every_command() {
     let found = command("find --key b");
     assert!(found.stdout.contains(&named), "{found:?}");
 
-    // A relay that has lost the setting would publish to the original's topics.
-    let run = command(&format!("run --until-caught-up --topic {}", outbox.name));
+    // A relay without its configuration would publish to the original's topics.
+    let run = command("run --until-caught-up");
     assert!(run.code == 78 && run.stderr.contains("topics.prefix was"), "{run:?}");
 }
 

@@ -1,13 +1,17 @@
 //! Refuses a relay that was evidently started without its configuration, or that would miss events without a former
 //! setting. Any other difference from the previous relay is the operator's choice, such as a rollback.
 
-use super::ProgressWhenCheckFailed;
+use std::sync::Arc;
+
 use super::settings::{DefinitionRow, StoredSettings, definitions, find};
-use crate::config::{InferredColumn, NO_COLUMN, SettingDifference, Settings, StoredSettingsUse};
+use super::{ProgressWhenCheckFailed, WHAT, apply};
+use crate::config::{InferredColumn, NO_COLUMN, RecordSettings, SettingDifference, Settings, StoredSettingsUse, Table};
+use crate::database::catalog::{TableFacts, columns};
 use crate::diagnosis::Diagnosis;
+use crate::message::outbox::Field;
 use crate::names::quote_ident;
 use crate::postgres::Client;
-use crate::postgres::query::{Json, QueryError};
+use crate::postgres::query::{self, Json, QueryError};
 
 /// The number of settings that a diagnosis names.
 const SHOWN: usize = 5;
@@ -38,7 +42,10 @@ pub(crate) async fn vanished_settings(client: &Client, settings: &Settings) -> R
             format!("{START_CONFIGURED}. To change the table, set postgres.table = {default:?}"),
         )));
     }
-    Ok(dropped_messages(settings, stored).or_else(|| missing_configuration(settings, stored)))
+    if let Some(problem) = dropped_messages(settings, stored) {
+        return Ok(Some(problem));
+    }
+    missing_configuration(client, settings, stored).await
 }
 
 const START_CONFIGURED: &str = "start walpost with the relay's configuration (-c FILE, or its variables)";
@@ -59,22 +66,30 @@ fn dropped_messages(settings: &Settings, stored: &StoredSettings) -> Option<Diag
 }
 
 /// A process that has only the addresses of the servers was probably started in an operator's shell.
-fn missing_configuration(settings: &Settings, stored: &StoredSettings) -> Option<Diagnosis> {
+async fn missing_configuration(
+    client: &Client,
+    settings: &Settings,
+    stored: &StoredSettings,
+) -> Result<Option<Diagnosis>, QueryError> {
     if settings.record_settings.is_configured {
-        return None;
+        return Ok(None);
     }
-    let changes = settings.changes_since(&stored.settings);
+    let mut changes = settings.changes_since(&stored.settings);
+    let is_detected = |change: &SettingDifference| change.key == "preset" || change.key.starts_with("columns.");
+    if changes.iter().any(is_detected) && detects_same_columns(client, settings, &stored.settings).await? {
+        changes.retain(|change| !is_detected(change));
+    }
     if changes.is_empty() {
-        return None;
+        return Ok(None);
     }
     let listed = Vec::from_iter(changes.iter().take(SHOWN).map(SettingDifference::as_change)).join(", ");
-    Some(Diagnosis::new(
+    Ok(Some(Diagnosis::new(
         format!(
             "settings of {} are missing, so events would go to other topics or have another form: {listed}",
             stored.author()
         ),
         format!("{START_CONFIGURED}. To return to the defaults, start it once with an empty file (-c /dev/null)"),
-    ))
+    )))
 }
 
 /// Returns a diagnosis if `setup` would forget a column that the relay reads although its setting is empty.
@@ -124,4 +139,33 @@ async fn returns_to_default_table(
         return Ok(false);
     }
     Ok(find(client, &settings.main.name).await?.is_some_and(|table| table.oid != stored_oid))
+}
+
+/// Returns whether each table is mapped in the same way with and without the stored settings.
+async fn detects_same_columns(client: &Client, own: &Settings, stored: &RecordSettings) -> Result<bool, QueryError> {
+    let completed = own.completed_with(stored).map_err(|error| query::read(client, WHAT).unreadable(error))?;
+    let former_tables = apply(client, &completed).await?.tables();
+    let mut own = own.clone();
+    Arc::make_mut(&mut own.record_settings).stored_use = StoredSettingsUse::Replace;
+    for table in apply(client, &own).await?.sample_tables() {
+        let Some(former) = former_tables.iter().find(|former| former.own.name == table.own.name) else { continue };
+        let Some(facts) = find(client, &table.own.name).await? else { continue };
+        // A setting has to go once its column has been dropped or renamed.
+        let Some(before) = read_columns(former, &facts) else { continue };
+        if read_columns(&table, &facts) != Some(before) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Lists what walpost reads for each field, followed by the published mark.
+fn read_columns(table: &Table, facts: &TableFacts) -> Option<Vec<Vec<String>>> {
+    let mapping = columns::mapping(table, facts).ok()?;
+    let names = |field| {
+        let readers = mapping.found(field).into_iter().flat_map(|found| found.alternatives());
+        readers.map(|reader| reader.name().to_string()).collect()
+    };
+    let mark = Vec::from_iter(mapping.mark().map(|mark| mark.value.clone()));
+    Some(Field::ALL.into_iter().map(names).chain([mark]).collect())
 }
