@@ -12,6 +12,6 @@ GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.parked_messages TO relay;
 GRANT SELECT, INSERT, UPDATE, DELETE
     ON TABLE walpost.first_rows, walpost.backlogs, walpost.receipts, walpost.unsent_messages, walpost.definitions TO relay;
 GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.take_overs, walpost.table_lists, walpost.last_rows TO relay;
-GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.topics TO relay;
+GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.topics, walpost.columns TO relay;
 -- This is needed if CONNECT was revoked from PUBLIC. A user who does not own the database gets a warning.
 DO $grant$ BEGIN EXECUTE 'GRANT CONNECT ON DATABASE ' || quote_ident(current_database()) || $role$ TO relay$role$; END $grant$;

@@ -19,4 +19,17 @@ CREATE TABLE IF NOT EXISTS walpost.topics (
     PRIMARY KEY (outbox, topic)
 );
 
+-- The columns that each table with a definition has or has had, so that a migration changes no record unnoticed.
+CREATE TABLE IF NOT EXISTS walpost.columns (
+    outbox       text NOT NULL,
+    table_oid    oid NOT NULL,      -- as in walpost.definitions
+    name         text NOT NULL,
+    number       smallint NOT NULL, -- the attribute number, by which a renamed column is followed
+    former_names text[] NOT NULL,
+    is_dropped   boolean NOT NULL,
+    is_new       boolean NOT NULL,  -- whether it was added after the mapping had been stored
+    has_value    boolean,           -- whether a row has had a value in it; null if that is not watched
+    PRIMARY KEY (outbox, table_oid, name)
+);
+
 UPDATE walpost.schema_version SET format = 7 WHERE format < 7;

@@ -5,7 +5,7 @@ DECLARE
     added regclass;
     held record;
 BEGIN
-    FOREACH added IN ARRAY ARRAY['walpost.topics'] LOOP
+    FOREACH added IN ARRAY ARRAY['walpost.topics', 'walpost.columns'] LOOP
         FOR held IN
             SELECT DISTINCT CASE acl.grantee WHEN 0 THEN 'PUBLIC' ELSE acl.grantee::regrole::text END AS grantee
             FROM pg_class c, aclexplode(c.relacl) acl WHERE c.oid = added AND acl.grantee <> c.relowner

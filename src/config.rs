@@ -27,6 +27,7 @@ mod defaults;
 pub(crate) mod environment;
 mod file;
 mod inferred;
+pub(crate) mod known_columns;
 pub(crate) mod kafka;
 pub(crate) mod load;
 pub(crate) mod login;
@@ -54,6 +55,7 @@ pub use assignment::EffectiveSetting;
 pub use connect::{BinaryMode, ColumnDescription, ConnectFormat, Converter, DecimalMode, TableDescription, TimeMode};
 pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping, NO_COLUMN, StoredColumnFacts};
+pub use known_columns::{KnownColumn, KnownColumns};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
 pub use login::{TokenMethod, TokenSettings};
 pub use outbox::{Outbox, Table};
@@ -235,6 +237,8 @@ pub struct Columns {
     pub key_optional: bool,
     /// The columns that walpost detected earlier for the fields without a setting. They are loaded from the database.
     pub inferred: Option<InferredMapping>,
+    /// The columns that the table has and has had. They are loaded from the database too.
+    pub known: KnownColumns,
     /// The catalog's description of the table. It is empty unless the `connect.*` settings need it.
     pub described: TableDescription,
     pub stored: StoredColumnFacts,

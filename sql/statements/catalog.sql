@@ -268,9 +268,3 @@ WHERE $1::oid IN (r.prrelid, 0) AND r.prpubid = $2::text::oid AND p.pubname <> $
 -- name: publication_name
 -- $1 the oid of a publication, as text.
 SELECT pubname::text FROM pg_publication WHERE oid::text = $1::text
-
--- name: replaced_column
--- Returns the table and the former name of a column that was dropped or renamed. $1 the oids of the tables, $2 the
--- numbers and $3 the names of the columns.
-SELECT was.oid::regclass::text, quote_ident(was.name) FROM unnest($1::oid[], $2::int2[], $3::text[]) was (oid, number, name)
-WHERE was.name <> (SELECT attname FROM pg_attribute WHERE attrelid = was.oid AND attnum = was.number) LIMIT 1

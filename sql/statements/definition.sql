@@ -96,7 +96,7 @@ WHERE a.attrelid = $1::oid AND a.attnum > 0 AND NOT a.attisdropped
 
 -- name: column_names
 -- $1 the oids of the tables.
-SELECT attrelid, array_agg(attname::text ORDER BY attnum) FROM pg_attribute
+SELECT attrelid, array_agg(attnum ORDER BY attnum), array_agg(attname::text ORDER BY attnum) FROM pg_attribute
 WHERE attrelid = ANY ($1::oid[]) AND attnum > 0 AND NOT attisdropped GROUP BY attrelid
 
 -- name: set_refusal

@@ -213,14 +213,15 @@ convert_to(payload::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_
 SELECT CASE WHEN EXISTS (SELECT FROM pg_type WHERE oid = $1::int8::oid) THEN format_type($1::int8::oid, -1) END
 
 -- name: rows
--- Lists the rows that were parked as columns, by id. It omits the queues of whole tables, whose names contain a space.
+-- Lists the rows that were parked as columns, by id. It omits the queues of whole tables, whose names contain a space,
+-- and the rows that may not be due yet, which belong to no queue.
 -- $1 slot, $2 the last id that was read, $3 the maximum number, $4 the maximum size, which the first row may exceed.
 SELECT id, topic, key, row::text
 FROM (
     SELECT p.id, p.topic, p.key, p.row, p.value_bytes, sum(p.value_bytes) OVER (ORDER BY p.id) AS total
     FROM walpost.parked_messages p
     WHERE (p.slot_name = $1::text) IS TRUE AND p.id > $2::int8 AND p.row IS NOT NULL AND coalesce(strpos(p.topic, ' '), 0) = 0
-      AND p.value IS NULL
+      AND p.value IS NULL AND p.reason IS DISTINCT FROM 'undecided_time'
     ORDER BY p.id
     LIMIT $3::int8
 ) found

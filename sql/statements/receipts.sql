@@ -105,5 +105,6 @@ SELECT coalesce(extract(epoch FROM now() - least(
 -- name: forget
 -- $1 outbox, $2 whether the definitions are kept.
 WITH receipts AS (DELETE FROM walpost.receipts WHERE outbox = $1::text),
-     unsent AS (DELETE FROM walpost.unsent_messages WHERE outbox = $1::text)
+     unsent AS (DELETE FROM walpost.unsent_messages WHERE outbox = $1::text),
+     known AS (DELETE FROM walpost.columns WHERE outbox = $1::text AND NOT $2::bool)
 DELETE FROM walpost.definitions WHERE outbox IN ($1::text, '.pruning ' || $1::text) AND NOT $2::bool

@@ -202,7 +202,7 @@ impl SetupArgs {
             mapped.own.connect = crate::config::ConnectFormat::default();
         }
         wanted.columns = facts.map(|facts| columns::mapped_columns(&mapped, facts)).transpose()?;
-        wanted.key = facts.map(|facts| columns::key_columns(table, facts)).unwrap_or_default();
+        wanted.key = facts.map(|facts| columns::useful_columns(table, facts)).unwrap_or_default();
         let Some(facts) = present.table else { return Ok(setup_plan::plan(&wanted, present)) };
         let mapping = columns::mapping(table, facts)?;
         if let (Some(columns), Some(mark)) = (&mut wanted.grant_update, mapping.mark()) {

@@ -38,6 +38,8 @@ pub struct StoredColumnFacts {
     pub table: Option<TableName>,
     /// The names of the table's columns in their order. It is empty if the table does not exist.
     pub in_catalog: Vec<String>,
+    /// Whether `walpost.definitions` has a row for the table.
+    pub has_definition: bool,
     /// Whether the records have a header with the creation time.
     pub publishes_created_at: bool,
     /// The attribute number of the column that identifies a row, if the table has no primary key.

@@ -103,7 +103,8 @@ impl Outbox {
 
     pub fn for_table(&self, listed: &Arc<ListedTable>) -> Table {
         let entry = self.list.entries()[listed.entry].settings.clone();
-        let own = TableSettings { name: self.list.label(listed), columns: listed.columns.clone(), ..entry };
+        let row_filter = listed.columns.known.with_new_names(&entry.row_filter);
+        let own = TableSettings { name: self.list.label(listed), columns: listed.columns.clone(), row_filter, ..entry };
         Table { outbox: self.clone(), own, listed: listed.clone() }
     }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod creation_time;
 pub mod criteria;
+pub(crate) mod due_questions;
 pub(crate) mod due_times;
 pub(crate) mod merged_rows;
 pub(crate) mod order;

@@ -15,6 +15,7 @@ use crate::postgres::{Client, QueryError, grants_command, own_role_sql, query};
 use crate::status::ScheduledStatus;
 
 pub(crate) mod due_table;
+pub(crate) mod later_column;
 pub(crate) mod scheduler;
 pub(crate) mod second_table;
 pub(crate) mod waiting;

@@ -26,7 +26,7 @@ pub use describe::{EscapedText, QuotedBytes, object_json, row_json};
 pub use due::{Due, Moment, is_history, is_schedule, system_time, utc_offset};
 pub use expression::ExpressionError;
 pub use field::Field;
-pub use mapping::Mapping;
+pub use mapping::{Mapping, UndecidedColumn};
 pub use mapping_error::{MappingError, UnresolvedField, VanishedColumn};
 pub use mark::{MARK, PublishedMark};
 pub use poison::{PoisonError, PoisonReason};
@@ -34,6 +34,7 @@ pub use reader::FieldReader;
 
 pub(crate) use field::plain as plain_name;
 pub(crate) use filters::{base64, last_part};
+pub(crate) use mapping::known_sibling;
 pub(crate) use mapping_error::{column_names, nearest_name, table_name};
 
 /// The fields of one outbox row. The values are slices of the row's frame, unless they had to be decoded, as a `bytea`
@@ -65,6 +66,15 @@ pub fn row_id(row: &Row, columns: &Columns) -> Option<Bytes> {
     let names = columns.message_id.iter().chain([&message_id]).chain(&columns.id).chain([&id]);
     let column = |name: &String| row.relation.columns.iter().position(|column| column.name == *name);
     Mapping::id_of(row, columns).or_else(|| names.filter_map(column).find_map(|index| row.text(index)))
+}
+
+/// The texts that add nothing to a record as a topic or as headers.
+pub(crate) const EMPTY_VALUES: [&str; 4] = ["", "{}", "[]", "null"];
+
+/// Returns whether a column is neither NULL nor one of the [`EMPTY_VALUES`].
+#[inline]
+pub(crate) fn has_value(row: &Row, index: usize) -> bool {
+    column_bytes(row, index).is_some_and(|text| EMPTY_VALUES.iter().all(|empty| empty.as_bytes() != text))
 }
 
 /// Borrows the text of a column without cloning the frame. Returns `None` if the column is NULL or does not exist.

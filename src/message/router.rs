@@ -206,7 +206,7 @@ impl Router {
         };
         let columns = self.own.columns.iter().map(|(header, name)| match place("headers.columns", name)? {
             Some(found) => Ok(Some(found)),
-            None if may_lack_columns => Ok(None),
+            None if may_lack_columns || mapping.was_dropped_empty(name) => Ok(None),
             None => Err(MappingError::Header {
                 header: header.to_string(),
                 table: table_name(relation),
@@ -222,6 +222,7 @@ impl Router {
         let mut binding = RelationRouting {
             prefix: self.prefix.clone(),
             connect: None,
+            undecided: mapping.undecided().to_vec(),
             uses_row_topic: has_usable_topic_column && !names_row_topic(&topic, mapping),
             topic,
             columns: columns.collect::<Result<_, _>>()?,
@@ -309,6 +310,9 @@ impl Router {
             return Err(null_payload(&binding.payload_column));
         }
         let topic = topic_name(binding, &self.template, &mut self.topics, &mut self.scratch, message, row)?;
+        for column in &binding.undecided {
+            column.check_record(row, topic.strip_prefix(&binding.prefix).unwrap_or(&topic))?;
+        }
         let headers = self.own.write(binding, &mut self.header_names, message, row, read)?;
         if let Some(connect) = &binding.connect {
             let key = message.aggregate_id.clone();

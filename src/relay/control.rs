@@ -11,6 +11,7 @@ use crate::relay::control::postgres::PostgresControl;
 use crate::relay::control::transactions::TransactionWorker;
 use crate::stream::control::{ControlConnection, ControlWorker};
 
+mod column_watch;
 pub(crate) mod context;
 pub(crate) mod list_watch;
 mod postgres;

@@ -26,7 +26,7 @@ use crate::database::catalog::history::ResumeVerdict;
 use crate::database::catalog::slot::{self, SlotFacts};
 use crate::database::catalog::{self, InspectedTable, Inspection};
 use crate::database::encoding;
-use crate::database::state::receipts::ReceiptQueue;
+use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
 use crate::database::state::{checkpoint, definition, leader, owner, shard_layout};
 use crate::diagnosis::ErrorChainText as _;
 use crate::features::joining::added_entries::{self, Acceptor};
@@ -251,6 +251,9 @@ impl SessionStarter {
             hook.look(None).await;
         }
         let control = self.remain_standby(control?).await?;
+        // The last session's rows decide whether a column that has been dropped since was empty.
+        let outbox_name = self.outbox.postgres.outbox_name().to_owned();
+        ReceiptStore { outbox_name, queue: self.receipts.clone() }.flush_first_values(&control).await?;
         self.prepare(&control, kafka_cluster).await?;
         if reservation.is_some() {
             wait_until_released(&control, &self.outbox.postgres.slot).await?;

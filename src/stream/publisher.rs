@@ -122,6 +122,11 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.window.receipts.note_other_id(relation, column);
     }
 
+    /// Notes that a streamed row has a value in a column that was empty so far.
+    pub(crate) fn note_first_value(&self, table_oid: u32, column: String) {
+        self.window.receipts.note_first_value(table_oid, column);
+    }
+
     /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
     pub(crate) fn begin(&mut self, commit_lsn: Lsn, commit_time: SystemTime) {
         self.window.tracker.begin(commit_lsn, commit_time);

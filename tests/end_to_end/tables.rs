@@ -4,6 +4,7 @@ mod added;
 mod custom;
 mod foreign;
 mod known;
+mod later_columns;
 mod lost_columns;
 mod migrations;
 mod moved_rows;

@@ -15,6 +15,14 @@ use super::walpost::{CommandOutput, WalpostCommand, walpost};
 pub const EVENT_COLUMNS: &str =
     "aggregate_id text default 'k', payload text, created_at timestamptz not null default now() - interval '30 days'";
 
+/// Returns the statements that rename a column of a table whose column numbers are not stored, as after release 0.8.0.
+/// walpost cannot follow that, so the table no longer matches its settings until the rename is undone.
+pub fn unfollowed_rename(table: &str, column: &str, new_name: &str) -> String {
+    format!(
+        "delete from walpost.columns where table_oid = '{table}'::regclass; alter table {table} rename {column} to {new_name}"
+    )
+}
+
 /// An outbox fixture whose table the test defines itself. Its payloads are short strings, so that a test can compare
 /// the table and the topic with a list of words.
 pub struct ShortPayloadOutbox {

@@ -129,6 +129,11 @@ impl Round<'_> {
             let why = "walpost may publish the wrong column";
             self.checks.push(CheckResult::of(CheckSeverity::Warn, "table.mapping", why, warning));
         }
+        let is_omitted = |column: &str| inspection.publication.as_ref().is_some_and(|it| it.omits(column));
+        for warning in columns::undecided(table, facts, is_omitted) {
+            let why = "a row that uses the column is not published as the application intends";
+            self.checks.push(CheckResult::of(CheckSeverity::Warn, "table.mapping", why, warning));
+        }
         self.checks.extend(scheduled::checks(session, table, facts).await?);
         self.checks.extend(random_ids::checks(session, table, facts).await?);
         self.checks.extend(table::updates(table, facts, catalog::row_activity(session, facts.oid).await?));

@@ -6,6 +6,7 @@ use crate::database::catalog::due_column::{self, Installation};
 use crate::database::catalog::scheduled::{self, ScheduledTable};
 use crate::database::catalog::{self, TableFacts};
 use crate::database::encoding;
+use crate::database::rows::due_questions;
 use crate::diagnosis::ErrorChainText as _;
 use crate::features::cleanup::partitions::days;
 use crate::features::scheduled::second_table::{REINSTALL, has_function};
@@ -62,8 +63,16 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
 /// Checks that the future rows of the outbox itself can wait, and can be released.
 async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
     const NO_START: &str = "the relay will not start, because it would publish future rows at once";
-    if let Some(question) = due_column::undecided(table, facts) {
-        let why = "each row is published when it commits, and `walpost setup` asks for a decision";
+    let is_first_look = due_questions::is_first_look(table);
+    let mut question = due_column::undecided(table, facts);
+    if question.is_none() && is_first_look {
+        question = due_questions::future_column(client, table, facts).await?;
+    }
+    if let Some(question) = question {
+        let why = match is_first_look {
+            true => "each row would be published when it commits, so `walpost setup` asks for a decision",
+            false => "each row is published when it commits",
+        };
         return Ok(vec![CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, question)]);
     }
     if !due_column::is_mapped(table, facts) {
@@ -74,8 +83,12 @@ async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Res
     }
     let name = facts.sql();
     let effect = due_column::deletion_effect(client, facts).await?;
-    let why = "future rows are never released, and `walpost setup` refuses the table";
+    let why = "future rows are never released";
     let mut checks = Vec::from_iter(effect.map(|effect| CheckResult::of(CheckSeverity::Fail, SCHEDULE, why, effect)));
+    if is_first_look && let Some(question) = due_questions::cancelling_column(client, table, facts).await? {
+        let why = "a cancelled event would be published, so `walpost setup` asks for a decision";
+        checks.push(CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, question));
+    }
     // Before the first setup, other checks ask for that command.
     if encoding::is_set_up(client).await? {
         if let Some(problem) = Installation::read(client).await?.problem(&name) {

@@ -301,7 +301,7 @@ async fn switch(client: &Client, outbox: &Outbox, table: &TableFacts, filters: &
     let version = catalog::server_version(client).await?;
     let only = &sharded_table(outbox)?;
     let mut mapped = columns::mapped_columns(only, table)?;
-    let key: Vec<String> = columns::key_columns(only, table).into_iter().filter(|it| !mapped.contains(it)).collect();
+    let key: Vec<String> = columns::useful_columns(only, table).into_iter().filter(|it| !mapped.contains(it)).collect();
     mapped.extend(key);
     let mut has_list = false;
     for (shard, _) in filters {

@@ -1,33 +1,45 @@
 //! Plans what `setup` does for an outbox with a due column: it refuses a table whose rows cannot wait, and creates
 //! `walpost.waiting_rows` with its privileges.
 
+use std::collections::HashSet;
+
 use super::scheduled::{RELEASE_FILE, ScheduledPlan, insert_grants};
-use super::{Setup, SetupArgs};
+use super::{Setup, SetupArgs, print};
 use crate::config::{Outbox, Table, TableState};
 use crate::database::catalog::due_column::{self, DueColumnFacts, Installation};
 use crate::database::catalog::setup_plan::{SetupObjectKind, SetupStep};
 use crate::database::catalog::{self, TableFacts, columns};
-use crate::database::rows::due_times;
+use crate::database::rows::{due_questions, due_times};
 use crate::database::slot_admin::refuse_if;
 use crate::failure::Fallible;
 use crate::names::quote_ident;
 use crate::sql::{block, without_comments};
 
 impl Setup<'_> {
-    /// Fails if the future rows of a table would be published early, or could never be released.
-    pub(super) async fn check_due_columns(&self, outbox: &Outbox) -> Fallible {
+    /// Fails if the future rows of a table would be published early, or could never be released. Once the relay can serve
+    /// the table, a migration must keep neither it nor a command about another subject from working.
+    pub(super) async fn check_due_columns(&mut self, outbox: &Outbox) -> Fallible {
         for (table, facts) in &self.existing_tables(outbox).await? {
-            // A migration must not keep a restarted relay from publishing its ordinary events.
-            let is_restart = self.args.at_start && table.own.columns.inferred.is_some();
-            if !is_restart {
-                refuse_if(due_column::undecided(table, facts))?;
-            }
-            if is_restart || !due_column::is_mapped(table, facts) {
+            if self.args.at_start && table.own.columns.inferred.is_some() {
                 continue;
             }
-            refuse_if(due_column::unusable(table, facts))?;
-            refuse_if(due_column::deletion_effect(self.client, facts).await?)?;
-            if Installation::read(self.client).await? == Installation::Missing {
+            let is_first_look = due_questions::is_first_look(table);
+            if is_first_look {
+                refuse_if(due_column::undecided(table, facts))?;
+                refuse_if(due_questions::future_column(self.client, table, facts).await?)?;
+                refuse_if(due_questions::cancelling_column(self.client, table, facts).await?)?;
+            }
+            if !due_column::is_mapped(table, facts) {
+                continue;
+            }
+            let is_missing = Installation::read(self.client).await? == Installation::Missing;
+            let problem = due_column::unusable(table, facts).or(due_column::deletion_effect(self.client, facts).await?);
+            if is_first_look || is_missing {
+                refuse_if(problem)?;
+            } else if let Some(problem) = problem {
+                self.warn_about_column(&problem.to_string())?;
+            }
+            if is_missing {
                 match due_times::two_zones(self.client, table, facts, &columns::mapping(table, facts)?).await {
                     // Streaming needs no privilege on the table.
                     Err(error) if error.sqlstate() == Some("42501") => {}
@@ -40,11 +52,46 @@ impl Setup<'_> {
 
     /// Creates what the waiting rows of the outbox's tables need. The tables and the schema `walpost` must exist.
     pub(super) async fn prepare_waiting_rows(&mut self, outbox: &Outbox) -> Fallible {
-        let mut steps = self.args.waiting_rows_steps(&self.existing_tables(outbox).await?);
+        let tables = self.existing_tables(outbox).await?;
+        self.install_waiting_rows(outbox, &tables).await?;
+        let mut with_later_column = Vec::new();
+        let mut warned_entries = HashSet::new();
+        for (table, facts) in tables {
+            if let Some(table) = due_column::with_later_column(&table, &facts)
+                && due_column::deletion_effect(self.client, &facts).await?.is_none()
+            {
+                with_later_column.push((table, facts));
+            } else if !self.args.at_start {
+                // The matches of a pattern usually have the same columns.
+                let warnings = columns::undecided(&table, &facts, |_| false);
+                if !warnings.is_empty() && warned_entries.insert(table.listed.entry) {
+                    warnings.iter().try_for_each(|warning| self.warn_about_column(&warning.to_string()))?;
+                }
+            }
+        }
+        // Without these objects, the relay only parks the future rows.
+        match self.install_waiting_rows(outbox, &with_later_column).await {
+            Err(error) => self.warn_about_column(&format!("the new column available_at cannot be used yet: {error}")),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    async fn install_waiting_rows(&mut self, outbox: &Outbox, tables: &[(Table, TableFacts)]) -> Fallible {
+        let mut steps = self.args.waiting_rows_steps(tables);
         if !steps.is_empty() && Installation::read(self.client).await? != Installation::Missing {
             steps.retain(|step| step.kind == SetupObjectKind::Grants);
         }
         self.apply_scheduled(outbox, &ScheduledPlan { steps, warning: None }).await
+    }
+
+    fn warn_about_column(&mut self, warning: &str) -> Fallible {
+        let warning = format!("warning: {warning}");
+        if self.args.print {
+            print::comment(self.out, &warning)?
+        } else {
+            writeln!(self.out, "{warning}")?
+        }
+        Ok(())
     }
 
     async fn existing_tables(&self, outbox: &Outbox) -> Fallible<Vec<(Table, TableFacts)>> {

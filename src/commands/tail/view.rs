@@ -107,8 +107,9 @@ impl Previewer {
         let message = match self.mappings.of(row, place.commit_lsn, &mut self.router) {
             Ok(None) => return Ok(None),
             Ok(Some(mapping)) => {
-                is_scheduled = mapping.due(row, Moment::Committed(place.committed_at)).is_some();
-                mapping.message(row)
+                let moment = Moment::Committed(place.committed_at);
+                is_scheduled = mapping.due(row, moment).is_some();
+                mapping.message_at(row, moment)
             }
             Err(problem) if parks_bad_tables => Err(PoisonError::new(PoisonReason::BadTable, problem.to_string())),
             Err(problem) => return Err(problem),

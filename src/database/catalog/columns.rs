@@ -8,7 +8,7 @@ use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
 use crate::message::identity::{IdentityColumn, IdentityColumns};
-use crate::message::outbox::{Field, MARK, Mapping, MappingError};
+use crate::message::outbox::{Field, MARK, Mapping, MappingError, UndecidedColumn};
 use crate::message::receipt::ReceiptPlan;
 use crate::message::router::{Router, TemplateError};
 use crate::names::quote_ident;
@@ -70,6 +70,19 @@ pub(crate) fn mapped_columns(table: &Table, facts: &TableFacts) -> Result<Vec<St
     used.extend(mapping.mark().filter(|_| table.skip_marked_rows).map(|mark| mark.column.as_str()));
     let names = relation.columns.iter().map(|column| &column.name);
     Ok(names.filter(|name| used.contains(name.as_str())).cloned().collect())
+}
+
+/// Returns the columns that a column list should have besides the mapped ones, although a relay can stream without them.
+/// They are the [`key_columns`], and the new columns that can hold a row back.
+pub(crate) fn useful_columns(table: &Table, facts: &TableFacts) -> Vec<String> {
+    let mut names = key_columns(table, facts);
+    let Ok(mapping) = mapping(table, facts) else { return names };
+    for UndecidedColumn { name, .. } in mapping.undecided() {
+        if !names.contains(name) && facts.column(name).is_some_and(|column| column.generated == GeneratedKind::No) {
+            names.push(name.clone());
+        }
+    }
+    names
 }
 
 /// Returns whether the publication should list the mapped columns. A column list makes Postgres refuse migrations of
@@ -197,6 +210,24 @@ pub(crate) fn unpublished(table: &Table, facts: &TableFacts, publication: &Publi
     }
     let reason = format!("the publication {} omits {} of {}", publication.name, missing.join(", "), facts.sql());
     Some(Diagnosis::new(reason, "run `walpost setup` as the owner, which adds the columns"))
+}
+
+/// Describes each new column about which no setting has decided. `is_omitted` says whether the stream lacks a column.
+pub(crate) fn undecided(table: &Table, facts: &TableFacts, is_omitted: impl Fn(&str) -> bool) -> Vec<Diagnosis> {
+    let Ok(mapping) = mapping(table, facts) else { return Vec::new() };
+    let name = facts.sql();
+    let describe = |column: &UndecidedColumn| {
+        let mut diagnosis = column.diagnosis(&name);
+        if is_omitted(&column.name) {
+            diagnosis.reason = format!(
+                "the new column {:?} of {name} is not mapped, and the publication's column list omits it, so each row is \
+                 published at once and as if it had no such column",
+                column.name
+            );
+        }
+        diagnosis
+    };
+    mapping.undecided().iter().map(describe).collect()
 }
 
 /// Returns the doubts about the mapping, and warns if `route.topic` can never apply.

@@ -1,8 +1,8 @@
 //! Decides whether the rows of a table can wait for their due time, and describes that column in SQL. The rule itself is
 //! in `src/message/outbox/due.rs`.
 
-use super::{ColumnFacts, TableFacts, columns};
-use crate::config::Table;
+use super::{ColumnFacts, GeneratedKind, TableFacts, columns};
+use crate::config::{InferredColumn, Preset, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping, is_schedule};
 use crate::names::{quote_ident, quote_literal};
@@ -118,23 +118,47 @@ pub(crate) fn unknown_zone(facts: &TableFacts, due: &DueColumnFacts, why: &str) 
     )
 }
 
-/// Asks about a column that is named like a due time, unless a setting has decided.
-pub(crate) fn undecided(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
-    let mapping = columns::mapping(table, facts).ok()?;
+/// Returns the columns that could be the due time, unless the table has one or a setting has decided against it.
+pub(crate) fn candidates<'a>(table: &Table, facts: &'a TableFacts, mapping: &Mapping) -> Vec<&'a ColumnFacts> {
     if mapping.found(Field::AvailableAt).is_some() || table.own.columns.optional.contains(Field::AvailableAt.name()) {
-        return None;
+        return Vec::new();
     }
     let is_mark = |name: &String| mapping.mark().is_some_and(|mark| mark.columns().any(|column| column == name));
     let is_creation = |name: &str| mapping.column_name(Field::CreatedAt).is_some_and(|created| **created == *name);
-    let mut candidates = facts.columns.iter().filter(|column| is_schedule(&column.name) && is_time(column));
-    let column = &candidates.find(|column| !is_mark(&column.name) && !is_creation(&column.name))?.name;
-    Some(Diagnosis::new(
-        format!("the column {} of {} may say when a row is due", quote_ident(column), facts.sql()),
-        format!("set columns.available_at = {column:?} to let each row wait for that time, {OR_IGNORE}"),
-    ))
+    facts.columns.iter().filter(|it| is_time(it) && !is_mark(&it.name) && !is_creation(&it.name)).collect()
 }
 
-fn is_time(column: &ColumnFacts) -> bool {
+/// Asks about a column that is named like a due time, and that the relay ignores.
+pub(crate) fn undecided(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
+    let mapping = columns::mapping(table, facts).ok()?;
+    let parks_rows = |column: &ColumnFacts| mapping.undecided().iter().any(|new| new.name == column.name);
+    let column = candidates(table, facts, &mapping).into_iter().find(|it| is_schedule(&it.name) && !parks_rows(it))?;
+    Some(question(facts, &column.name, ""))
+}
+
+/// Asks whether a column is the due time. `evidence` completes the first sentence.
+pub(crate) fn question(facts: &TableFacts, column: &str, evidence: &str) -> Diagnosis {
+    Diagnosis::new(
+        format!("the column {} of {} may say when a row is due{evidence}", quote_ident(column), facts.sql()),
+        format!("set columns.available_at = {column:?} to let each row wait for that time, {OR_IGNORE}"),
+    )
+}
+
+/// Returns the table with a column `available_at` in its mapping, if that column is new and a new outbox would use it.
+pub(crate) fn with_later_column(table: &Table, facts: &TableFacts) -> Option<Table> {
+    let name = Field::AvailableAt.name();
+    let is_plain = facts.column(name)?.generated == GeneratedKind::No;
+    let is_new = columns::mapping(table, facts).ok()?.undecided().iter().any(|column| column.name == name);
+    if !is_plain || !is_new || matches!(table.own.preset, Some(Preset::Laravel | Preset::EventRouter)) {
+        return None;
+    }
+    let mut table = table.clone();
+    let chosen = InferredColumn { column: name.to_owned(), by_name: false };
+    table.own.columns.inferred.as_mut()?.fields.insert(name.to_owned(), Some(chosen));
+    (is_mapped(&table, facts) && unusable(&table, facts).is_none()).then_some(table)
+}
+
+pub(crate) fn is_time(column: &ColumnFacts) -> bool {
     TIMES.contains(&column.value_type_oid) || column.value_type_oid == DATE || INTEGERS.contains(&column.value_type_oid)
 }
 

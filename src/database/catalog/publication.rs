@@ -76,6 +76,11 @@ impl PublicationFacts {
         columns.iter().filter(|column| !published(column)).map(String::as_str).collect()
     }
 
+    /// Returns whether it has a column list without this column, which may be newer than these facts.
+    pub(crate) fn omits(&self, column: &str) -> bool {
+        self.has_column_list && !self.without(&[column.to_owned()]).is_empty()
+    }
+
     /// Returns its row filter for the table.
     pub fn row_filter(&self) -> Option<&str> {
         self.published.iter().find_map(|table| table.row_filter.as_deref())

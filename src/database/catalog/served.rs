@@ -28,6 +28,13 @@ impl InspectedTable {
         self.publication.as_ref()?.row_filter()
     }
 
+    /// Describes each new column about which no setting has decided.
+    pub(crate) fn undecided_columns(&self) -> Vec<Diagnosis> {
+        columns::undecided(&self.table, &self.facts, |column| {
+            self.publication.as_ref().is_some_and(|it| it.omits(column))
+        })
+    }
+
     /// Returns the reason why a relay cannot stream the table.
     pub fn problem(&self) -> Option<Diagnosis> {
         let InspectedTable { table, facts, publication } = self;

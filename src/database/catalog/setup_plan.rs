@@ -29,7 +29,7 @@ pub struct DesiredState<'a> {
     pub slot: &'a str,
     /// The columns that the mapping uses. If they are unknown, all columns are published.
     pub columns: Option<Vec<String>>,
-    /// The columns that identify a row, which a column list includes too.
+    /// The columns that identify a row or can hold it back, which a column list includes too.
     pub key: Vec<String>,
     /// Use no column list, even if it would keep large columns out of the stream.
     pub all_columns: bool,

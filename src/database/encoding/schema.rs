@@ -25,8 +25,11 @@ const FORMAT_6: &[WantedTable] = &[
     ("joining_rows", "", ""),
     ("last_rows", "", READ_AND_WRITE),
 ];
-const ADDED_BY_FORMAT_7: &[WantedTable] =
-    &[("checkpoint", "server_started_at rewound_at", ""), ("topics", "", READ_AND_WRITE)];
+const ADDED_BY_FORMAT_7: &[WantedTable] = &[
+    ("checkpoint", "server_started_at rewound_at", ""),
+    ("topics", "", READ_AND_WRITE),
+    ("columns", "", READ_AND_WRITE),
+];
 
 /// The state of the schema `walpost`, for the role that has read it.
 #[derive(Clone, Debug, PartialEq, Eq)]

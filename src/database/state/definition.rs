@@ -23,6 +23,7 @@ use crate::postgres::query::{self, Json, Params, QueryError};
 use crate::postgres::{Client, ErrorKind};
 
 mod joined;
+mod known;
 mod list;
 mod settings;
 mod sweep;
@@ -125,6 +126,7 @@ impl StoredTableDefinition {
         StoredColumnFacts {
             identity_column: self.identity_column.filter(|_| is_same_table),
             message_ids,
+            has_definition: true,
             publishes_created_at: !table.headers.created_at.is_empty(),
             // The mapping has no entry for a field that a setting named.
             id_setting_has_changed: match (inferred(Field::Id), table.own.columns.id.first()) {
@@ -171,10 +173,8 @@ pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Tab
         in_catalog: lookup.found().map(|facts| column_names(&facts.relation())).unwrap_or_default(),
         ..facts.unwrap_or_default()
     };
-    if table.own.connect.is_used() {
-        let key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
-        table.own.columns.described = describe(client, lookup.found(), key_column).await?;
-    }
+    let stored_oid = stored.as_ref().map(|(oid, _)| *oid);
+    let mut key_column = stored.as_ref().and_then(|(_, stored)| stored.key_column.clone());
     table.own.columns.inferred = match (lookup.found(), stored) {
         // In development mode, the relay may see a table between two steps of its migration.
         _ if table.is_development => None,
@@ -183,6 +183,20 @@ pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Tab
         (None, Some((_, stored))) if table.outbox.kind().tables_can_change() => Some(stored.mapping),
         (None, _) => None,
     };
+    if let Some(stored_oid) = stored_oid {
+        let stored = known::read_one(client, &table, stored_oid).await?;
+        let (oid, current) = lookup.found().map(|facts| (facts.oid, known::numbered(facts))).unwrap_or_default();
+        known::apply(client, &mut table.own.columns, stored, oid, &current).await?;
+        table.own.row_filter = table.own.columns.known.with_new_names(&table.own.row_filter);
+    }
+    if table.own.connect.is_used() {
+        if let Some(key) = &mut key_column
+            && let Some(name) = table.own.columns.known.new_name(&key.name)
+        {
+            name.clone_into(&mut key.name);
+        }
+        table.own.columns.described = describe(client, lookup.found(), key_column).await?;
+    }
     Ok(table)
 }
 
@@ -218,11 +232,15 @@ async fn read(
         Err(error) if error.kind() == Some(ErrorKind::NotPermitted) => None,
         stored => stored?.map(|(oid, Json(stored)): (u32, Json<StoredTableDefinition>)| (oid, stored)),
     };
+    let (Some((oid, definition)), Some(facts)) = (&stored, facts) else { return Ok(stored) };
+    if *oid == facts.oid {
+        return Ok(stored);
+    }
     // Another table of the same name is a restored copy only if it has the same columns.
-    let applies = |(oid, stored): &(u32, StoredTableDefinition), facts: &TableFacts| {
-        *oid == facts.oid || stored.mapping.fields.values().flatten().all(|field| facts.has_column(&field.column))
-    };
-    Ok(stored.filter(|stored| facts.is_none_or(|facts| applies(stored, facts))))
+    let known = known::read_one(client, table, *oid).await?;
+    let is_kept = |name: &str| facts.has_column(known.new_name(name).unwrap_or(name)) || known.was_dropped_empty(name);
+    let is_copy = definition.mapping.fields.values().flatten().all(|field| is_kept(&field.column));
+    Ok(stored.filter(|_| is_copy))
 }
 
 /// Reconstructs the mapping of an earlier release, which stored no definition but chose among the columns that the
@@ -273,6 +291,7 @@ pub(crate) async fn store(
     let stored = read(client, table, Some(facts)).await?;
     let mut definition = StoredTableDefinition::new(table, facts, &mapping, writer, stored.as_ref());
     joined::follow_sibling(client, table, &mut definition.mapping).await?;
+    let former_oid = stored.as_ref().map(|(oid, _)| *oid);
     if let Some((setting, old, new)) = stored.and_then(|(_, stored)| key_change(table, facts, &stored, &definition)) {
         let name = facts.sql();
         let parked = query::read(client, "walpost.parked_messages");
@@ -293,7 +312,8 @@ pub(crate) async fn store(
     let table_of_definitions = query::write(client, WHAT);
     let json = serde_json::to_string(&definition).map_err(|error| table_of_definitions.unreadable(error))?;
     let params: Params<'_> = &[&table.postgres.outbox_name(), &table.own.name, &facts.oid, &json];
-    table_of_definitions.execute(statement!(definition, write), params).await.map(|_| None)
+    table_of_definitions.execute(statement!(definition, write), params).await?;
+    known::store(client, table, facts, &mapping, writer, former_oid).await.map(|()| None)
 }
 
 /// Returns whether a topic check stopped the slot's last run.

@@ -85,6 +85,8 @@ struct QueuedReceipts {
     last_rows: BTreeMap<u32, RowKey>,
     /// The relations and the names of the columns that did not hold the id of their row's transaction.
     other_ids: BTreeSet<(u32, String)>,
+    /// The tables and the names of the columns in which a row has had the first value.
+    first_values: BTreeSet<(u32, String)>,
     is_failing: bool,
 }
 
@@ -174,6 +176,10 @@ impl ReceiptQueue {
         self.lock().other_ids.insert((relation, column.to_owned()));
     }
 
+    pub(crate) fn push_first_value(&self, table_oid: u32, column: String) {
+        self.lock().first_values.insert((table_oid, column));
+    }
+
     pub fn set_last_row(&self, key: RowKey) {
         self.lock().last_rows.insert(key.columns().table_oid, key);
     }
@@ -218,6 +224,7 @@ impl ReceiptStore {
     pub(crate) async fn write(&self, client: &Client, settled: SettledRows) -> Result<(), QueryError> {
         self.flush_unsent(client).await?;
         self.flush_other_ids(client).await?;
+        self.flush_first_values(client).await?;
         let batches = settled.batches;
         if batches.is_empty() {
             return Ok(());
@@ -307,6 +314,26 @@ impl ReceiptStore {
         };
         if in_transaction(client, store).await?.is_none() {
             self.queue.lock().other_ids.retain(|column| !seen.contains(column));
+        }
+        Ok(())
+    }
+
+    /// Stores which columns are no longer empty, so that their loss is not taken for harmless.
+    pub(crate) async fn flush_first_values(&self, client: &Client) -> Result<(), QueryError> {
+        let seen = self.queue.lock().first_values.clone();
+        if seen.is_empty() {
+            return Ok(());
+        }
+        let (tables, columns): (Vec<u32>, Vec<&str>) = seen.iter().map(|(oid, name)| (*oid, &**name)).unzip();
+        let store = async {
+            let params: Params<'_> = &[&self.outbox_name, &tables, &columns];
+            query::write(client, "walpost.columns")
+                .execute(statement!(known_columns, note_values), params)
+                .await
+                .map(drop)
+        };
+        if in_transaction(client, store).await?.is_none() {
+            self.queue.lock().first_values.retain(|column| !seen.contains(column));
         }
         Ok(())
     }

@@ -280,7 +280,9 @@ impl<'a> TablePublisher<'a> {
     async fn find_moment(&self, source: &mut ValidatedTable<'_>) {
         // A replay has no store, and selects only rows that are due.
         let Some((parking_client, _)) = &self.store else { return };
-        if source.layout.mapping.found(Field::AvailableAt).is_none() {
+        let mapping = &source.layout.mapping;
+        let has_undecided_time = mapping.undecided().iter().any(|column| column.field == Field::AvailableAt);
+        if mapping.found(Field::AvailableAt).is_none() && !has_undecided_time {
             return;
         }
         // The connection that parks the rows of a gap is inside a transaction.
@@ -352,7 +354,10 @@ impl<'a> TablePublisher<'a> {
             let id = layout.id_column.and_then(|column| row.text(column));
             String::from_utf8_lossy(id.as_deref().unwrap_or(default)).into_owned()
         };
-        let mut message = layout.mapping.message(row);
+        let mut message = match layout.moment {
+            Some(moment) => layout.mapping.message_at(row, moment),
+            None => layout.mapping.message(row),
+        };
         let id = message
             .as_ref()
             .map_or_else(|_| layout.mapping.readable(row).message_id, |message| message.message_id.clone());

@@ -145,7 +145,7 @@ pub fn is_history(text: &[u8], now: SystemTime) -> bool {
 
 /// Returns whether a column is named like the time at which a row is due.
 pub fn is_schedule(column: &str) -> bool {
-    const VERBS: [&str; 11] = [
+    const VERBS: [&str; 15] = [
         "available",
         "scheduled",
         "schedule",
@@ -157,6 +157,10 @@ pub fn is_schedule(column: &str) -> bool {
         "process",
         "run",
         "delay",
+        "release",
+        "visible",
+        "execute",
+        "processable",
     ];
     const ENDINGS: [&str; 8] = ["at", "on", "for", "from", "after", "until", "time", "date"];
     let name = super::field::plain(column);

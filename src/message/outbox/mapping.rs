@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::due::{Due, DueColumn, Moment};
+use super::due::DueColumn;
 use super::expression::{Expression, ExpressionError, ValueSource};
 use super::mapping_error::{MappingError, UnresolvedField, VanishedColumn, column_names, nearest_name, table_name};
 use super::reader::FieldReader;
-use super::{Field, OutboxMessage, PoisonError, PoisonReason, PublishedMark};
+use super::{Field, PublishedMark};
 use crate::config::{ColumnDescription, Columns, Preset, Table, TableDescription};
 use crate::names::TableName;
 use crate::pgoutput::logical::MESSAGES_OID;
@@ -19,9 +19,14 @@ use crate::pgoutput::{Column, Relation, Row};
 mod absent;
 mod doubts;
 mod inference;
+mod names;
+mod reading;
+mod undecided;
 
-use absent::{lost_column, shapes_records};
-use inference::{detect_preset, stored_column, stored_for, topic_column};
+use inference::{detect_preset, stored_for, topic_column};
+use names::ColumnNames;
+pub use undecided::UndecidedColumn;
+pub(crate) use undecided::known_sibling;
 
 /// The assignment of one relation's columns to the fields of a message.
 #[derive(Clone, Debug)]
@@ -47,6 +52,8 @@ pub struct Mapping {
     described: TableDescription,
     validates_json: bool,
     table: Option<TableName>,
+    names: ColumnNames,
+    undecided: Vec<UndecidedColumn>,
 }
 
 /// The origin of a relation's description.
@@ -82,9 +89,11 @@ impl Mapping {
     ) -> Result<Mapping, MappingError> {
         let stored = stored_for(columns, preset);
         let infers_topic = preset.is_none() && !Field::Topic.is_optional(columns);
+        let is_older = rows == RelationSource::Wal && !columns.known.may_be_outdated;
+        let names = ColumnNames::new(relation, &columns.known, is_older);
         let mut mapping = Mapping {
             preset: preset.or(stored.map(|stored| stored.preset)).unwrap_or_else(|| detect_preset(relation)),
-            topic_column: if infers_topic { topic_column(relation, stored) } else { None },
+            topic_column: if infers_topic { topic_column(relation, &names, stored) } else { None },
             found: [const { None }; Field::ALL.len()],
             by_name: Vec::new(),
             lacking: Vec::new(),
@@ -98,12 +107,14 @@ impl Mapping {
             described: columns.described.clone(),
             validates_json: columns.stored.validates_json,
             table: columns.stored.table.clone(),
+            names,
+            undecided: Vec::new(),
         };
         for field in Field::ALL {
             let names = field.preset_names(mapping.preset);
             let mut found = None;
             for name in field.configured(columns) {
-                let named = FieldReader::named(relation, name).map_err(|error| MappingError::Expression {
+                let named = mapping.names.named(relation, name).map_err(|error| MappingError::Expression {
                     setting: format!("columns.{}", field.name()),
                     text: name.clone(),
                     error,
@@ -111,9 +122,9 @@ impl Mapping {
                 found = FieldReader::or(found, named);
             }
             if field.is_detected(columns) {
-                found = match stored_column(columns, preset, field, relation) {
+                found = match mapping.stored_column(columns, preset, field, relation) {
                     Some(chosen) => {
-                        chosen.filter(|it| !it.by_name).and_then(|it| FieldReader::column(relation, &it.column))
+                        chosen.filter(|it| !it.by_name).and_then(|it| mapping.names.column(relation, &it.column))
                     }
                     None => names.iter().find_map(|name| FieldReader::column(relation, name)),
                 };
@@ -139,23 +150,17 @@ impl Mapping {
             _ => Vec::new(),
         };
         for field in Field::ALL {
-            if let Some(name) = lost_column(relation, columns, preset, field) {
-                mapping.lacking.push(name.clone());
-                if shapes_records(field, columns) {
-                    mapping.found[field as usize] = None;
-                    mapping.absent.push(VanishedColumn { field, names: vec![name.clone()] });
-                }
-            }
+            mapping.note_lost_column(relation, columns, preset, field);
         }
         if let Some(table) = table {
             mapping.note_lost_topic_column(relation, table);
         }
         mapping.check_absent(relation, columns)?;
         for field in Field::ALL {
-            if mapping.found(field).is_some() {
+            let configured = field.configured(columns);
+            if mapping.found(field).is_some() || mapping.were_dropped_empty(field, configured) {
                 continue;
             }
-            let configured = field.configured(columns);
             let is_named = !configured.is_empty() && !field.is_optional(columns);
             let required = match field {
                 Field::AggregateId => !columns.key_optional,
@@ -167,7 +172,7 @@ impl Mapping {
             if rows == RelationSource::Wal && is_named {
                 mapping.lacking.extend_from_slice(configured);
                 // A row without its payload is unsendable, and never published.
-                if field != Field::Payload && shapes_records(field, columns) {
+                if field != Field::Payload && absent::shapes_records(field, columns) {
                     mapping.absent.push(VanishedColumn { field, names: configured.to_vec() });
                 }
             } else if required || is_named || candidates.is_some() {
@@ -180,6 +185,7 @@ impl Mapping {
         mapping.check_absent(relation, columns)?;
         let created = mapping.column(Field::CreatedAt);
         mapping.due = mapping.column(Field::AvailableAt).map(|due| DueColumn::new(due, created, columns));
+        mapping.undecided = table.map_or(Vec::new(), |table| mapping.find_undecided(relation, table));
         Ok(mapping)
     }
 
@@ -238,7 +244,7 @@ impl Mapping {
                     return Err(mapping.error(relation, &table.own.columns, vec![(Field::MessageId, Vec::new())]));
                 }
                 for column in table.own.header_columns.values() {
-                    if matches!(mapping.place(relation, column), Ok(None)) {
+                    if matches!(mapping.place(relation, column), Ok(None)) && !mapping.was_dropped_empty(column) {
                         mapping.lacking.push(column.clone());
                     }
                 }
@@ -276,7 +282,7 @@ impl Mapping {
         if let Some(found) = of_field(text) {
             return Ok(Some(found.clone()));
         }
-        if FieldReader::column(relation, text).is_none()
+        if self.names.column(relation, text).is_none()
             && let Expression { source: ValueSource::Column { name, path, .. }, filters } = Expression::parse(text)?
             && let Some(found) = of_field(&name).filter(|_| path.is_empty())
         {
@@ -284,7 +290,7 @@ impl Mapping {
             filtered.add_filters(&filters);
             return Ok(Some(filtered));
         }
-        Ok(FieldReader::named(relation, text)?.map(|found| self.with_server(found)))
+        Ok(self.names.named(relation, text)?.map(|found| self.with_server(found)))
     }
 
     /// Returns the value of `{schema}` or `{table}` in a topic template.
@@ -308,7 +314,8 @@ impl Mapping {
     /// written.
     pub(crate) fn description(&self, column: &Column) -> Option<&ColumnDescription> {
         let fits = |it: &&ColumnDescription| [it.type_oid, it.base_type_oid].contains(&column.type_oid);
-        self.described.columns.iter().find(|it| it.name == column.name).filter(fits)
+        let name = self.names.known.new_name(&column.name).unwrap_or(&column.name);
+        self.described.columns.iter().find(|it| it.name == name).filter(fits)
     }
 
     /// Returns the table's name according to the catalog. It is empty unless `connect.*` needs it.
@@ -368,111 +375,4 @@ impl Mapping {
             ids.flat_map(FieldReader::alternatives).map(|id| Some(format!("{}::text", id.sql()?))).collect();
         Some(format!("coalesce({})", ids?.join(", ")))
     }
-
-    /// Returns the time for which a row must wait, or `None` if it is published at once.
-    #[inline]
-    pub fn due(&self, row: &Row, moment: Moment) -> Option<Due> {
-        self.due.as_ref()?.of(row, moment)
-    }
-
-    /// Reads the message from a row.
-    pub fn message(&self, row: &Row) -> Result<OutboxMessage, PoisonError> {
-        let Some(message_id) = self.message_id(row)? else {
-            return Err(match row.relation.oid {
-                MESSAGES_OID => not_an_event(),
-                _ => self.no_message_id(),
-            });
-        };
-        // `on_null_payload` does not apply, because a tombstone or a skip would lose an event whose payload is in
-        // another column.
-        if self.found(Field::Payload).is_none() {
-            let sentence = "the row was written without the column that columns.payload names; also list its own \
-                            payload column there, as in [\"new\", \"old\"]";
-            return Err(PoisonError::new(PoisonReason::NullPayload, sentence));
-        }
-        Ok(OutboxMessage {
-            message_id,
-            aggregate_type: self.text(row, Field::AggregateType)?,
-            aggregate_id: self.bytes(row, Field::AggregateId)?,
-            event_type: self.text(row, Field::EventType)?,
-            topic: self.text(row, Field::Topic)?.filter(|topic| !topic.is_empty()),
-            payload: self.bytes(row, Field::Payload)?,
-            headers: self.bytes(row, Field::Headers)?,
-            created_at: self.text(row, Field::CreatedAt)?,
-            schema_id: self.text(row, Field::SchemaId)?,
-            partition: self.text(row, Field::Partition)?,
-        })
-    }
-
-    /// Reads all readable fields except the payload. That is enough to determine the topic and key of an invalid row.
-    pub fn readable(&self, row: &Row) -> OutboxMessage {
-        let text = |field| self.text(row, field).ok().flatten();
-        OutboxMessage {
-            message_id: self.message_id(row).ok().flatten().unwrap_or_default(),
-            aggregate_type: text(Field::AggregateType),
-            aggregate_id: self.bytes(row, Field::AggregateId).ok().flatten(),
-            event_type: text(Field::EventType),
-            topic: text(Field::Topic).filter(|topic| !topic.is_empty()),
-            payload: None,
-            headers: self.bytes(row, Field::Headers).ok().flatten(),
-            created_at: text(Field::CreatedAt),
-            schema_id: text(Field::SchemaId),
-            partition: text(Field::Partition),
-        }
-    }
-
-    fn message_id(&self, row: &Row) -> Result<Option<Bytes>, PoisonError> {
-        match self.text(row, Field::MessageId)? {
-            None => self.text(row, Field::Id),
-            id => Ok(id),
-        }
-    }
-
-    // Without inlining, this function and `bytes` would return eleven large results through memory for each row.
-    #[inline(always)]
-    fn text(&self, row: &Row, field: Field) -> Result<Option<Bytes>, PoisonError> {
-        let Some(found) = self.found(field) else { return Ok(None) };
-        found.text(row).map_err(|sentence| PoisonError::new(poison_of(field), sentence))
-    }
-
-    /// Reads a field, and decodes it from hex if it is a `bytea`.
-    #[inline(always)]
-    fn bytes(&self, row: &Row, field: Field) -> Result<Option<Bytes>, PoisonError> {
-        let Some(found) = self.found(field) else { return Ok(None) };
-        found.bytes(row).map_err(|sentence| PoisonError::new(poison_of(field), sentence))
-    }
-
-    fn no_message_id(&self) -> PoisonError {
-        let names = [Field::MessageId, Field::Id].into_iter().filter_map(|field| self.found(field));
-        let names: Vec<String> = names.map(|found| format!("\"{}\"", found.name())).collect();
-        let (columns, verb) = match names.as_slice() {
-            [one] => (format!("column {one}"), "is"),
-            all => (format!("columns {}", all.join(" and ")), "are"),
-        };
-        PoisonError::invalid_value(PoisonReason::NoMessageId, |fix| {
-            format!(
-                "{columns} {verb} NULL, so the message has no id by which a duplicate could be recognized; give the \
-                 column a default, such as gen_random_uuid(), then {fix}"
-            )
-        })
-    }
-}
-
-/// Returns the poison reason that applies if this field cannot be read.
-fn poison_of(field: Field) -> PoisonReason {
-    match field {
-        Field::Id | Field::MessageId => PoisonReason::NoMessageId,
-        Field::AggregateId | Field::Partition => PoisonReason::BadKey,
-        Field::AggregateType | Field::Topic => PoisonReason::BadTopic,
-        Field::Payload | Field::SchemaId => PoisonReason::BadPayload,
-        Field::EventType | Field::Headers | Field::CreatedAt | Field::AvailableAt => PoisonReason::BadHeaders,
-    }
-}
-
-fn not_an_event() -> PoisonError {
-    PoisonError::new(
-        PoisonReason::NoMessageId,
-        "a logical message must be a JSON object with the fields message_id, aggregate_id, aggregate_type and \
-         payload, as walpost.emit() writes it",
-    )
 }

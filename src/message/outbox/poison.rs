@@ -73,10 +73,14 @@ pub enum PoisonReason {
     ValueGone,
     /// The row's table is not configured, or its columns do not match the settings.
     BadTable,
+    /// A new column may give the row another topic, or headers.
+    UndecidedColumn,
+    /// A new column may say that the row is not due yet.
+    UndecidedTime,
 }
 
 impl PoisonReason {
-    pub const ALL: [PoisonReason; 12] = [
+    pub const ALL: [PoisonReason; 14] = [
         PoisonReason::NullKey,
         PoisonReason::BadKey,
         PoisonReason::NullPayload,
@@ -89,6 +93,8 @@ impl PoisonReason {
         PoisonReason::InvalidRecord,
         PoisonReason::ValueGone,
         PoisonReason::BadTable,
+        PoisonReason::UndecidedColumn,
+        PoisonReason::UndecidedTime,
     ];
 
     /// Returns the value of the metric label.
@@ -106,6 +112,8 @@ impl PoisonReason {
             PoisonReason::InvalidRecord => "invalid_record",
             PoisonReason::ValueGone => "value_gone",
             PoisonReason::BadTable => "bad_table",
+            PoisonReason::UndecidedColumn => "undecided_column",
+            PoisonReason::UndecidedTime => "undecided_time",
         }
     }
 }

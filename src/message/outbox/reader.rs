@@ -57,7 +57,15 @@ impl FieldReader {
     /// Returns a reader of the column with this name, or else parses `text` as an expression. Returns `None` if the
     /// relation lacks the column.
     pub(crate) fn named(relation: &Relation, text: &str) -> Result<Option<FieldReader>, ExpressionError> {
-        if let Some(column) = FieldReader::column(relation, text) {
+        FieldReader::found_by(text, |name| FieldReader::column(relation, name))
+    }
+
+    /// Like [`FieldReader::named`], with another way to find a column by its name.
+    pub(super) fn found_by(
+        text: &str,
+        find: impl Fn(&str) -> Option<FieldReader>,
+    ) -> Result<Option<FieldReader>, ExpressionError> {
+        if let Some(column) = find(text) {
             return Ok(Some(column));
         }
         let Expression { source, filters } = Expression::parse(text)?;
@@ -65,7 +73,7 @@ impl FieldReader {
             return Ok(Some(FieldReader { name: "*".into(), ..FieldReader::default() }));
         };
         // Postgres folds an unquoted name to lower case.
-        let column = FieldReader::column(relation, &name).or(FieldReader::column(relation, &name.to_lowercase()));
+        let column = find(&name).or_else(|| find(&name.to_lowercase()));
         if path.is_empty() && filters.is_empty() {
             return Ok(column);
         }

@@ -8,8 +8,8 @@ use super::intern::InternedNames;
 use super::template::Template;
 use super::topic;
 use crate::message::outbox::{
-    Field, FieldReader, Mapping, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, column_bytes, last_part,
-    table_name,
+    Field, FieldReader, Mapping, OutboxMessage, PoisonError, PoisonReason, QuotedBytes, UndecidedColumn, column_bytes,
+    last_part, table_name,
 };
 use crate::pgoutput::Row;
 
@@ -35,6 +35,7 @@ pub(super) struct RelationRouting {
     pub(super) payload_is_json: bool,
     /// `None` unless the settings convert a part of the record.
     pub(super) connect: Option<Box<ConnectBinding>>,
+    pub(super) undecided: Vec<UndecidedColumn>,
 }
 
 /// The source of one part of a topic name.

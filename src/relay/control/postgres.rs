@@ -171,8 +171,9 @@ impl ControlDatabase for PostgresControl {
     }
 
     async fn check_tables(&mut self, session: &SqlSession, fingerprint: String, checked_to: Lsn) -> Answer<TableCheck> {
-        let ControlContext { tables, list, notes, replication_check, .. } = &mut self.context;
-        if let Some(reason) = within(tables.outdated_receipts(session)).await? {
+        let ControlContext { tables, list, notes, replication_check, receipts, .. } = &mut self.context;
+        within(receipts.flush_first_values(session)).await?;
+        if let Some(reason) = within(tables.outdated(session)).await? {
             return Ok(TableCheck::Outdated(reason));
         }
         let mut news = TableNews { checked_to, change: None, problem: None };

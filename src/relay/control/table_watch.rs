@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::column_watch::{self, WatchedColumns};
 use crate::config::{AfterPublish, Outbox, Table, TableState};
 use crate::database::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
 use crate::database::state::interval;
 use crate::features::predecessor::poller::{MarkProbe, still_running};
-use crate::message::outbox::Field;
 use crate::postgres::{Client, QueryError, query};
 use crate::status::{Telemetry, WarningKind};
 use crate::stream::window::receipts::ReceiptPolicy;
@@ -35,8 +35,7 @@ struct WatchedTable {
     is_marked: bool,
     /// It is `None` if walpost itself marks rows, in which case cleanup notices the marks of others.
     marks: Option<MarkProbe>,
-    /// The numbers and names of the columns by which cleanup finds its rows.
-    key: Vec<(i16, String)>,
+    columns: WatchedColumns,
     policy: Option<Arc<ReceiptPolicy>>,
     /// The number of updates at the previous poll, or None before the first one.
     updates: Option<i64>,
@@ -60,14 +59,15 @@ impl TableWatch {
     /// Replaces the tables that have changed, and forgets those that are gone. `policies` is empty or belongs to `changed`.
     pub(super) fn update(&mut self, outbox: &Outbox, changed: &[InspectedTable], policies: &[Arc<ReceiptPolicy>]) {
         self.tables.retain(|table| is_unchanged(table.oid, outbox, changed));
-        self.tables.extend(changed.iter().enumerate().map(|(index, InspectedTable { table, facts, .. })| {
+        self.tables.extend(changed.iter().enumerate().map(|(index, inspected)| {
+            let InspectedTable { table, facts, .. } = inspected;
             WatchedTable {
                 oid: facts.oid,
                 name: facts.sql(),
                 kind: facts.kind,
                 is_marked: table.own.after_publish == AfterPublish::Mark,
                 marks: MarkProbe::of(table, facts).filter(|_| table.own.after_publish != AfterPublish::Mark),
-                key: key_of(table, facts),
+                columns: WatchedColumns::new(inspected.clone()),
                 policy: policies.get(index).cloned(),
                 updates: None,
                 attached: None,
@@ -76,8 +76,8 @@ impl TableWatch {
         }));
     }
 
-    /// Returns the reason why the session's decisions about receipts no longer hold, if there is one.
-    pub(super) async fn outdated_receipts(&self, client: &Client) -> Result<Option<String>, QueryError> {
+    /// Returns the reason why the session's decisions about receipts or columns no longer hold, if there is one.
+    pub(super) async fn outdated(&mut self, client: &Client) -> Result<Option<String>, QueryError> {
         let unreadable = self.tables.iter().filter(|table| table.policy.as_ref().is_some_and(|it| it.lacks_select));
         let oids = Vec::from_iter(unreadable.map(|table| table.oid));
         if !oids.is_empty()
@@ -89,7 +89,7 @@ impl TableWatch {
         if let Some(table) = self.repaired_table(client).await? {
             return Ok(Some(format!("the columns of {table} match the settings again")));
         }
-        self.replaced_key(client).await
+        column_watch::check(client, &mut Vec::from_iter(self.tables.iter_mut().map(|table| &mut table.columns))).await
     }
 
     /// Returns the name of a table whose columns did not match the settings at first, and now do.
@@ -104,17 +104,6 @@ impl TableWatch {
             mismatched.get(&facts.oid).is_some_and(|table| columns::mapped_columns(table, facts).is_ok())
         };
         Ok(current.iter().find(matches).map(TableFacts::sql))
-    }
-
-    /// Describes a column of a table's key that was dropped or renamed, as when a shadow column takes its place.
-    async fn replaced_key(&self, client: &Client) -> Result<Option<String>, QueryError> {
-        let columns =
-            self.tables.iter().flat_map(|table| table.key.iter().map(|(number, name)| (table.oid, *number, &**name)));
-        let (oids, numbers, names): (Vec<u32>, Vec<i16>, Vec<&str>) = columns.collect();
-        let params: query::Params<'_> = &[&oids, &numbers, &names];
-        let found: Option<(String, String)> =
-            query::read(client, "the columns").recurring().first(statement!(catalog, replaced_column), params).await?;
-        Ok(found.map(|(table, column)| format!("the column {column} of {table} was replaced or renamed")))
     }
 
     /// Returns false if the statistics show that no event was written since the previous call.
@@ -141,12 +130,6 @@ impl TableWatch {
         self.next_poll = Instant::now() + POLL_EVERY;
         Ok(())
     }
-}
-
-fn key_of(table: &Table, facts: &TableFacts) -> Vec<(i16, String)> {
-    let id = columns::mapping(table, facts).ok().and_then(|mapping| mapping.column(Field::Id));
-    let key = facts.columns.iter().enumerate().filter(|(index, column)| column.key || Some(*index) == id);
-    key.map(|(_, column)| (column.number, column.name.clone())).collect()
 }
 
 impl WatchedTable {

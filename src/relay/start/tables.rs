@@ -5,6 +5,7 @@ use crate::config::{Outbox, TableState};
 use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
 use crate::database::catalog::due_column;
 use crate::database::catalog::{self, InspectedTable, Inspection, columns};
+use crate::database::state::definition::DefinitionWriter;
 use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::database::state::table_list::Watches;
 use crate::database::state::{definition, interval};
@@ -12,6 +13,7 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::features::joining::joiner::JoinAttempts;
 use crate::features::predecessor::continuity::TopicGate;
 use crate::features::predecessor::poller::unmarked_rows;
+use crate::features::scheduled::later_column;
 use crate::message::outbox::Mapping;
 use crate::postgres::{Client, QueryError};
 use crate::status::WarningKind;
@@ -28,14 +30,14 @@ impl SessionStarter {
             }
         }
         let tables = tables.chunk_by(|a, b| a.table.listed.entry == b.table.listed.entry).filter_map(<[_]>::first);
-        for InspectedTable { table, facts, publication } in
-            tables.filter(|it| self.warned.insert(StartWarning::Columns(it.facts.oid)))
-        {
+        for inspected in tables.filter(|it| self.warned.insert(StartWarning::Columns(it.facts.oid))) {
+            let InspectedTable { table, facts, publication } = inspected;
             let name = facts.sql();
             let relation = facts.relation();
             columns::warnings(table, facts)
                 .into_iter()
                 .chain(due_column::undecided(table, facts))
+                .chain(inspected.undecided_columns())
                 .chain(facts.unpublished_partitions())
                 .for_each(|warning| tracing::warn!("{warning}"));
             Mapping::unused_columns(&relation, table).iter().for_each(|note| tracing::info!("{note}"));
@@ -71,6 +73,12 @@ impl SessionStarter {
         definition::store_all(client, &self.outbox, tables)
             .await?
             .map_or(Ok(()), |why| Err(StartBlocked::Misconfigured(why)))?;
+        for inspected in tables {
+            if let Some(table) = later_column::usable(client, inspected).await? {
+                definition::store(client, &table, &inspected.facts, DefinitionWriter::Relay).await?;
+                tracing::info!("from now on, a row of {} waits for its time in available_at", inspected.facts.sql());
+            }
+        }
         for InspectedTable { table, facts, .. } in tables.iter().filter(|_| inspection.checkpoint.is_none()) {
             let Ok(mapping) = columns::mapping(table, facts) else { continue };
             let outbox_name = table.postgres.outbox_name();

@@ -67,11 +67,20 @@ impl<O: PublishObserver> Publisher<'_, O> {
         let reason = poison.reason.as_str();
         let token = self.mode.token_text(position);
         self.observer.failed(reason);
-        match (self.policy(), self.mode.source()) {
+        // Nothing is wrong with such a row, so it is kept for the operator's decision instead of being given up.
+        let is_undecided = matches!(poison.reason, PoisonReason::UndecidedColumn | PoisonReason::UndecidedTime);
+        let policy = match self.policy() {
+            OnPoison::Skip | OnPoison::DeadLetter if is_undecided && self.parking.enabled => OnPoison::Park,
+            policy => policy,
+        };
+        match (policy, self.mode.source()) {
             (OnPoison::Park, _) => {
                 // A row that is not a valid message still blocks later rows with its key.
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
-                let queue = (self.router.topic(&message, row).ok(), self.router.key(&message, row));
+                // A future row holds up no other, so it gets no topic, and thus no queue.
+                let is_future = poison.reason == PoisonReason::UndecidedTime;
+                let queue =
+                    (self.router.topic(&message, row).ok().filter(|_| !is_future), self.router.key(&message, row));
                 let state = ParkingCause::because(reason, &poison.sentence);
                 self.park_row((row, Some(mapping)), position, message_id.as_deref(), queue, state, description);
             }

@@ -273,6 +273,12 @@ impl ReceiptIssuer {
         }
     }
 
+    pub(crate) fn note_first_value(&self, table_oid: u32, column: String) {
+        if let Some(queue) = &self.queue {
+            queue.push_first_value(table_oid, column);
+        }
+    }
+
     /// Returns how many receipts were dropped since the last call.
     pub(crate) fn take_dropped(&self) -> u64 {
         self.queue.as_ref().map_or(0, ReceiptQueue::take_dropped)

@@ -125,7 +125,7 @@ fn all_tables_are_processed_even_if_one_of_them_fails() {
     assert_eq!(outbox.published(), "a b c b c");
     assert!(outbox.run("prune --older-than 1d --dry-run").stderr.contains("with `--in-table public.billing`"));
 
-    outbox.sql.execute("alter table outbox_messages rename payload to old_format");
+    outbox.sql.execute(&unfollowed_rename("outbox_messages", "payload", "old_format"));
     assert!(outbox.run("find --id 3").stdout.contains("published"));
     assert!(outbox.refuses("replay --all --yes", 78).contains("outbox_messages was left out"));
     assert_eq!(outbox.published(), "a b c b c c");

@@ -258,7 +258,7 @@ fn the_slot_sends_an_uncounted_deletion_of_a_table_that_gets_a_gap() {
     let postgres = Postgres::builder(MAJOR).conf("track_counts = off").start();
     for (obstacle, repair) in [
         ("revoke select on outbox_messages from ROLE", "grant select on outbox_messages to ROLE"),
-        ("alter table outbox_messages rename payload to old", "alter table outbox_messages rename old to payload"),
+        (&unfollowed_rename("outbox_messages", "payload", "old"), "alter table outbox_messages rename old to payload"),
     ] {
         let mut outbox = ShortPayloadOutbox::new(&postgres, "message_id uuid not null default gen_random_uuid()");
         outbox.sql.execute("create table outbox_others (like outbox_messages including indexes)");

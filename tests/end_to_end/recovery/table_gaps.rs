@@ -79,7 +79,7 @@ fn a_mismatched_table_is_recovered_when_it_matches_and_reported_when_it_is_dropp
     let postgres = Postgres::start_major(MAJOR);
     for (repair, expected) in [("alter table # rename old_format to payload", "a1 z2 a2"), ("drop table #", "a1 z2")] {
         let (mut outbox, _) = tenants_without_a_slot(&postgres);
-        outbox.sql.execute("alter table tenant_a.outbox rename payload to old_format");
+        outbox.sql.execute(&unfollowed_rename("tenant_a.outbox", "payload", "old_format"));
         outbox.set("PARKED_MAX_ROWS", "1").refuses("recover --yes", 78);
         assert_eq!(outbox.published(), "a1 z2");
         outbox.sql.execute(&repair.replace('#', "tenant_a.outbox"));

@@ -305,11 +305,11 @@ fn the_rows_of_shards_and_of_joining_and_blocked_tables_wait_too_slow() {
         insert("joined")
     ));
     outbox.wait_published("with-joined");
-    let rename = |from: &str, to: &str| format!("alter table outbox_2 rename {from} to {to};");
     let unreadable = insert("blocked").replace("payload", "body");
-    outbox.sql.execute(&(rename("payload", "body") + &unreadable + &rename("body", "payload")));
+    outbox.sql.execute(&[unfollowed_rename("outbox_2", "payload", "body"), unreadable].join(";"));
     wait_for(seconds(60), "the queue", || outbox.sql.number("select count(*) from walpost.parked_messages") == 2);
     relay.stop();
+    outbox.sql.execute("alter table outbox_2 rename body to payload");
     outbox.set("COLUMNS_PAYLOAD", "payload,body").run("parked retry --all");
     let _relay = outbox.walpost("run").spawn();
     outbox.wait_published("with-joined with-blocked");
@@ -329,6 +329,11 @@ fn setup_refuses_a_table_whose_rows_cannot_wait() {
     let trigger = "create function noop() returns trigger language plpgsql as 'begin return old; end';
                    create trigger archive after delete on outbox_messages for each row execute function noop()";
     let two_zones = "insert into outbox_messages (available_at) select now() + '9 hours' from generate_series(1, 3)";
+    // The future row is not among the newest ones, and the other future times are no due times.
+    let unknown_name = "alter table outbox_messages rename available_at to expires_at;
+                        alter table outbox_messages add locked_until timestamptz, add embargo timestamptz;
+                        insert into outbox_messages (expires_at, locked_until, embargo) select t, t, t from (select now() + '1 day') s (t);
+                        insert into outbox_messages (payload) select 'later' from generate_series(1, 1000)";
     for (change, reason, setting) in [
         ("create table receipts (id bigint references outbox_messages)", "foreign key", ("AVAILABLE_AT", "")),
         (trigger, "trigger archive", ("AVAILABLE_AT", "")),
@@ -341,6 +346,7 @@ fn setup_refuses_a_table_whose_rows_cannot_wait() {
             "may say when",
             ("AVAILABLE_AT", "scheduled_at"),
         ),
+        (unknown_name, "future time", ("AVAILABLE_AT", "embargo")),
     ] {
         let mut outbox = outbox_with(&postgres, "timestamp");
         outbox.sql.execute(change);
@@ -350,6 +356,14 @@ fn setup_refuses_a_table_whose_rows_cannot_wait() {
         let has_table = outbox.sql.is_true("select to_regclass('walpost.waiting_rows') is not null");
         assert_eq!(has_table, !setting.1.is_empty(), "{change}");
     }
+
+    let mut outbox = outbox_with(&postgres, "timestamptz");
+    outbox.sql.execute("alter table outbox_messages add cancelled_on timestamptz");
+    assert!(outbox.refuses("setup", 78).contains("route.row_filter = \"cancelled_on IS NULL\""));
+    outbox.set("ROUTE_ROW_FILTER", "cancelled_on IS NULL OR true").run("setup");
+    // Later migrations block no command.
+    outbox.sql.execute(&format!("alter table outbox_messages add deleted_at timestamptz; {trigger}"));
+    assert!(outbox.run("setup --adopt").stdout.contains("trigger archive"));
 }
 
 #[test]

@@ -123,6 +123,9 @@ fn a_tenant_that_has_joined_is_mapped_like_the_others() {
     outbox.sql.execute("alter table t_b.outbox add topic text default 'elsewhere'");
     insert(&outbox, "t_b.outbox", "streamed");
     outbox.catch_up();
+    assert_eq!(outbox.sql.value("select reason from walpost.parked_messages"), "undecided_column");
+    outbox.sql.execute("update walpost.parked_messages set state = 'retry'");
+    outbox.set("COLUMNS_TOPIC", "").catch_up();
     let total = |record: ConsumedRecord| {
         serde_json::from_slice::<serde_json::Value>(&record.value.unwrap()).unwrap()["total"].take()
     };
@@ -154,7 +157,7 @@ fn setup_lets_a_tenant_join_beside_an_unreadable_one_and_promises_no_retry() {
     let mut outbox = ShortPayloadOutbox::with(&postgres, &["t_a", "t_b"].map(tenant).join(";"));
     outbox.set("TABLE", "t_*.outbox").run("setup");
     outbox.catch_up();
-    outbox.sql.execute(&format!("alter table t_a.outbox rename payload to old_format; {}", tenant("t_c")));
+    outbox.sql.execute(&[unfollowed_rename("t_a.outbox", "payload", "old_format"), tenant("t_c")].join(";"));
     let writer = postgres.sql(&outbox.name);
     writer.execute("begin; insert into t_c.outbox (payload, created_at) values ('first', now())");
     let refusal = outbox.refuses("setup", 75);
@@ -173,7 +176,7 @@ fn the_rows_of_a_tenant_that_is_unreadable_at_the_start_are_pruned_once_they_are
     outbox.set("TABLE", "t_*.outbox").run("setup");
     outbox.catch_up();
     insert(&outbox, "t_a.outbox", "before");
-    outbox.sql.execute("alter table t_a.outbox rename payload to old_format");
+    outbox.sql.execute(&unfollowed_rename("t_a.outbox", "payload", "old_format"));
     let relay = outbox.walpost("run").spawn();
     outbox.wait_published("before");
     outbox.sql.execute("alter table t_a.outbox rename old_format to payload");
@@ -186,7 +189,7 @@ fn the_rows_of_a_tenant_that_is_unreadable_at_the_start_are_pruned_once_they_are
     assert_eq!(outbox.sql.value("select string_agg(payload, ' ') from t_a.outbox"), "unpublished");
 
     // The relay stops issuing receipts by the stream's columns as soon as the table is repaired.
-    outbox.sql.execute("alter table t_a.outbox rename payload to old_format");
+    outbox.sql.execute(&unfollowed_rename("t_a.outbox", "payload", "old_format"));
     let relay = outbox.walpost("run").spawn();
     outbox.wait_horizon();
     outbox.sql.execute("alter table t_a.outbox rename old_format to payload");

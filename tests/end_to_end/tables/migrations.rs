@@ -64,7 +64,7 @@ fn a_new_column_changes_no_record_until_a_setting_names_it() {
     outbox.wait_published("a");
     outbox.sql.execute(
         "alter table outbox_messages add entity_id text default 'entity', add aggregate_id text default 'other',
-           add topic text default 'elsewhere', add type text default 'Placed', add headers json default '{\"h\": \"v\"}',
+           add topic text, add type text default 'Placed', add headers json default '{}',
            add message_id uuid default gen_random_uuid()",
     );
     outbox.add("b");

@@ -163,8 +163,8 @@ fn tables_in_one_slot_have_their_own_settings_and_fail_independently() {
     let relay = walpost("run").spawn();
     shared.insert(1, "payload");
     shared.wait_arrived([&[1], &[1], &[1]]);
-    // A required column is renamed. From then on, the rows of only this table are parked.
-    sql.execute("alter table odd rename payload to body");
+    // A required column vanishes. From then on, the rows of only this table are parked.
+    sql.execute(&unfollowed_rename("odd", "payload", "body"));
     for number in 2..=4 {
         shared.insert(number, "body");
     }
@@ -205,9 +205,7 @@ fn tables_that_lose_their_message_id_column_do_not_share_ids() {
     walpost("setup").succeeds(seconds(30));
     let relay = walpost("run").spawn();
     relay.wait_streaming();
-    sql.execute(
-        "alter table outbox_messages rename message_id to renamed; alter table odd rename message_id to renamed",
-    );
+    sql.execute(&["outbox_messages", "odd"].map(|table| unfollowed_rename(table, "message_id", "renamed")).join(";"));
     shared.insert(1, "payload");
     shared.wait_arrived([&[], &[1], &[]]);
     wait_for(seconds(40), "the parked rows", || relay.metric("walpost_parked_messages", "") == Some(2.0));
@@ -244,7 +242,7 @@ fn a_row_that_was_parked_without_its_message_id_is_not_pruned() {
     let relay = walpost("run").spawn();
     shared.insert(1, "payload");
     shared.wait_arrived([&[1], &[1], &[1]]);
-    sql.execute("alter table outbox_messages rename message_id to renamed");
+    sql.execute(&unfollowed_rename("outbox_messages", "message_id", "renamed"));
     shared.insert(2, "payload");
     wait_for(seconds(40), "the parked row", || relay.metric("walpost_parked_messages", "") == Some(1.0));
     relay.stop();
@@ -283,7 +281,7 @@ fn a_parked_table_does_not_overtake_parked_messages_of_its_keys() {
     relay.wait_streaming();
     insert("early", "payload", &noise(&mut Random::new(1), 40_000));
     wait_parked(&relay, 1.0);
-    sql.execute("alter table odd rename payload to body");
+    sql.execute(&unfollowed_rename("odd", "payload", "body"));
     for (key, number) in [("other", "1"), ("early", "2"), ("other", "3"), ("early", "4")] {
         insert(key, "body", number);
     }
@@ -326,7 +324,7 @@ fn tables_in_one_slot_are_recovered_together_slow() {
     walpost("run --until-caught-up").succeeds(seconds(60));
     shared.wait_arrived([&[1]; 3]);
     // One table has a parked row, and the slot is lost.
-    sql.execute("alter table odd rename payload to body");
+    sql.execute(&unfollowed_rename("odd", "payload", "body"));
     shared.insert(2, "body");
     walpost("run --until-caught-up").succeeds(seconds(60));
     sql.execute("alter table odd rename body to payload");
@@ -454,7 +452,7 @@ fn a_renamed_or_removed_table_loses_and_misroutes_no_row_slow() {
     shared.wait_arrived([&[1, 2, 3]; 3]);
 
     // A row is parked, and its table is removed from the settings. The row must not be attributed to another table.
-    sql.execute("alter table even rename payload to body");
+    sql.execute(&unfollowed_rename("even", "payload", "body"));
     sql.execute("insert into even (kind, aggregate_id, body) values ('a', 'k', '4')");
     walpost("run --until-caught-up").succeeds(seconds(60));
     sql.execute("alter publication walpost drop table even");

@@ -235,8 +235,8 @@ fn a_records_timestamp_is_the_time_at_which_it_is_sent() {
     assert_eq!(seen[2].header("createdAt").as_deref(), Some("infinity"));
 }
 
-/// Columns are added, dropped, retyped and renamed while rows are in flight, and values are found by column name. If a
-/// required column is missing, the relay stops at that row without using another column or advancing its position.
+/// Columns are added, dropped, retyped and renamed while rows are in flight. A rename is followed even in the middle of a
+/// transaction.
 #[test]
 fn columns_may_change_while_rows_are_in_flight() {
     let (kafka, postgres) = (Kafka::shared(), Postgres::start_major(MAJOR));
@@ -267,7 +267,6 @@ fn columns_may_change_while_rows_are_in_flight() {
         outbox.sql.value("select pg_replication_origin_session_reset()");
         outbox.wait_arrived(&[1, 2, 3, 4, 5]);
 
-        let before = outbox.end_of_wal();
         outbox.sql.execute(&format!("begin; {} alter table outbox_messages rename {column} to {other};", row(6)));
         outbox.sql.execute(
             &row(7)
@@ -275,13 +274,6 @@ fn columns_may_change_while_rows_are_in_flight() {
                 .replace(&format!("{column})"), &format!("{other})")),
         );
         outbox.sql.execute("commit");
-        relay.wait_state("stopped", seconds(40));
-        let said = relay.status().to_string();
-        assert!(said.contains(column), "{said}");
-        assert!(!outbox.arrived().contains(&7) && !outbox.is_confirmed(&outbox.end_of_wal()), "stood at {before}");
-        relay.stop();
-        let both = format!("{column},{other}");
-        let relay = run().env(&format!("WALPOST_COLUMNS_{}", column.to_uppercase()), &both).spawn();
         outbox.wait_contains([6, 7]);
         relay.stop();
         let mut arrived = outbox.arrived();

@@ -68,7 +68,11 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
     let changed = Vec::from_iter(classified.iter().filter(|table| unchanged(table).is_none()).map(|table| table.oid));
     let names =
         query::read(client, "the tables' columns").all(statement!(definition, column_names), &[&changed]).await?;
-    let mut column_names: HashMap<u32, Vec<String>> = names.into_iter().collect();
+    let numbered =
+        |(oid, numbers, names): (u32, Vec<i16>, Vec<String>)| (oid, numbers.into_iter().zip(names).collect());
+    let mut in_catalog: HashMap<u32, Vec<(i16, String)>> = names.into_iter().map(numbered).collect();
+    let defined = Vec::from_iter(changed.iter().copied().filter(|oid| by_oid.contains_key(oid)));
+    let mut stored_columns = super::known::read(client, outbox, &defined).await?;
     let mut tables = Vec::new();
     for table in classified {
         if let Some(unchanged) = unchanged(&table) {
@@ -83,15 +87,17 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
             completed = apply_to_table(client, &completed).await?;
         } else {
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
-            let in_catalog = column_names.remove(&table.oid).unwrap_or_default();
+            let current = in_catalog.remove(&table.oid).unwrap_or_default();
             completed.own.columns.stored = StoredColumnFacts {
                 validates_json,
                 default_zone: default_zone.clone(),
-                in_catalog,
+                in_catalog: current.iter().map(|(_, name)| name.clone()).collect(),
                 table: Some(table.name.clone()),
                 ..facts
             };
             completed.own.columns.inferred = definition.filter(|_| !outbox.is_development).map(|it| it.mapping.clone());
+            let stored = stored_columns.remove(&table.oid).unwrap_or_default();
+            super::known::apply(client, &mut completed.own.columns, stored, table.oid, &current).await?;
         }
         Arc::make_mut(&mut table).columns = completed.own.columns;
         tables.push(table);
@@ -173,6 +179,7 @@ pub(crate) async fn store_all(
         let stored = stored.get(&table.own.name).filter(|(oid, _)| *oid == facts.oid && table.is_pattern_match());
         let is_unchanged = stored.zip(columns::mapping(table, facts).ok()).is_some_and(|((_, old), mapping)| {
             *old == StoredTableDefinition::new(table, facts, &mapping, writer, stored)
+                && super::known::is_stored(table, facts, &mapping)
         });
         if !is_unchanged && let Some(refusal) = super::store(client, table, facts, writer).await? {
             return Ok(Some(refusal));

@@ -56,7 +56,7 @@ impl Mapping {
     }
 
     /// Returns the columns that are named like a topic, but do not determine it.
-    fn ignored_topic_columns(&self, relation: &Relation, table: &Table) -> Vec<String> {
+    pub(super) fn ignored_topic_columns(&self, relation: &Relation, table: &Table) -> Vec<String> {
         let has_default_template = table.own.topic == Settings::default().main.topic;
         let uses_topic_column =
             has_default_template && self.found(Field::AggregateType).is_none() && self.topic_column.is_some();

@@ -3,6 +3,7 @@
 
 use super::Mapping;
 use super::absent::shapes_records;
+use super::names::ColumnNames;
 use crate::config::{Columns, InferredColumn, InferredMapping, Preset, Settings, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::field::{TOPIC_NAMES, plain};
@@ -30,29 +31,34 @@ pub(super) fn stored_for(columns: &Columns, preset: Option<Preset>) -> Option<&I
     columns.inferred.as_ref().filter(|stored| stored.preset_is_set.then_some(stored.preset) == preset)
 }
 
-/// Returns the stored choice for a field, which may be that it has no column. The outer `None` means that a new choice
-/// is needed, which is also the case if the relation lacks the stored column and no record depends on it.
-pub(super) fn stored_column<'a>(
-    columns: &'a Columns,
-    preset: Option<Preset>,
-    field: Field,
-    relation: &Relation,
-) -> Option<Option<&'a InferredColumn>> {
-    let chosen = stored_for(columns, preset)?.fields.get(field.name())?.as_ref();
-    let is_gone = chosen.is_some_and(|chosen| FieldReader::column(relation, &chosen.column).is_none());
-    (!is_gone || shapes_records(field, columns)).then_some(chosen)
-}
-
 /// Returns the only column that is named like a topic.
-pub(super) fn topic_column(relation: &Relation, stored: Option<&InferredMapping>) -> Option<FieldReader> {
+pub(super) fn topic_column(
+    relation: &Relation,
+    names: &ColumnNames,
+    stored: Option<&InferredMapping>,
+) -> Option<FieldReader> {
     if let Some(stored) = stored {
-        return FieldReader::column(relation, stored.topic_column.as_ref()?);
+        return names.column(relation, stored.topic_column.as_ref()?);
     }
     let mut columns = relation.columns.iter().filter(|column| TOPIC_NAMES.contains(&plain(&column.name).as_str()));
     FieldReader::column(relation, &columns.next()?.name).filter(|_| columns.next().is_none())
 }
 
 impl Mapping {
+    /// Returns the stored choice for a field, which may be that it has no column. The outer `None` means that a new
+    /// choice is needed, which is also the case if the relation lacks the stored column and no record depends on it.
+    pub(super) fn stored_column<'a>(
+        &self,
+        columns: &'a Columns,
+        preset: Option<Preset>,
+        field: Field,
+        relation: &Relation,
+    ) -> Option<Option<&'a InferredColumn>> {
+        let chosen = stored_for(columns, preset)?.fields.get(field.name())?.as_ref();
+        let is_gone = chosen.is_some_and(|chosen| self.names.column(relation, &chosen.column).is_none());
+        (!is_gone || shapes_records(field, columns)).then_some(chosen)
+    }
+
     /// If the payload is a field of a larger JSON object, looks for the message's id, topic and headers next to it.
     /// Settings and the preset take precedence over these JSON fields, and the fields over columns with common names.
     /// A topic that is found here applies only if `route.topic` has its default and there is no aggregate type.
@@ -89,13 +95,13 @@ impl Mapping {
                 Field::Partition => !has_topic || was_readable,
                 _ => false,
             };
-            let is_stored = matches!(stored_column(columns, None, field, relation), Some(Some(_)));
+            let is_stored = matches!(self.stored_column(columns, None, field, relation), Some(Some(_)));
             if is_skipped && !is_stored || is_mapped(self, field) || !field.is_detected(columns) {
                 continue;
             }
             let used: Vec<usize> = self.found.iter().flatten().filter_map(FieldReader::plain).collect();
-            if let Some(chosen) = stored_column(columns, None, field, relation) {
-                let reader = chosen.and_then(|chosen| FieldReader::column(relation, &chosen.column));
+            if let Some(chosen) = self.stored_column(columns, None, field, relation) {
+                let reader = chosen.and_then(|chosen| self.names.column(relation, &chosen.column));
                 let reader = reader.filter(|reader| reader.plain().is_some_and(|index| !used.contains(&index)));
                 self.by_name.extend(reader.is_some().then_some(field));
                 self.found[field as usize] = reader;
@@ -125,6 +131,15 @@ impl Mapping {
         let stored = stored_for(columns, self.preset_is_set.then_some(self.preset));
         let mut fields = stored.map(|stored| stored.fields.clone()).unwrap_or_default();
         for field in Field::ALL.into_iter().filter(|field| field.configured(columns).is_empty()) {
+            // A renamed or dropped column keeps its entry, because older rows have that name, and a rollback restores it.
+            if let Some(Some(InferredColumn { column: name, .. })) = fields.get(field.name()) {
+                let is_same = self.column(field).is_some_and(|index| self.names.index(name) == Some(index));
+                let is_dropped =
+                    field.is_detected(columns) && self.were_dropped_empty(field, std::slice::from_ref(name));
+                if is_same || is_dropped {
+                    continue;
+                }
+            }
             let column = self.column(field).and_then(|index| relation.columns.get(index));
             let chosen = column.map(|it| InferredColumn { column: it.name.clone(), by_name: self.is_by_name(field) });
             fields.insert(field.name().to_owned(), chosen);

@@ -10,7 +10,7 @@ use crate::config::{OnPoison, Outbox, TABLES_MAX};
 use crate::database::catalog::{TableFacts, row_moves};
 use crate::database::encoding::tables::CARRIER;
 use crate::diagnosis::Diagnosis;
-use crate::message::outbox::{MARK, Mapping, MappingError, PublishedMark, column_bytes, is_history};
+use crate::message::outbox::{MARK, Mapping, MappingError, PublishedMark, column_bytes, has_value, is_history};
 use crate::message::router::Router;
 use crate::names::TableName;
 use crate::pgoutput::{Relation, Row, Value};
@@ -29,6 +29,9 @@ struct MappedTable {
     mark: Option<usize>,
     /// The published mark and the position of its column, if a new row should not have it set.
     loaded_mark: Option<(usize, PublishedMark)>,
+    /// The OID of the relation's table, and the index and the name of each column that has had no value so far.
+    table_oid: u32,
+    empty_columns: Vec<(usize, String)>,
 }
 
 /// The mappings of the relations in one stream.
@@ -43,6 +46,10 @@ pub struct StreamMappings {
     warned_of_moves: bool,
     /// The tables that have appeared during the session, until their first row.
     new_tables: HashSet<u32>,
+    /// The tables and the names of the columns that have got their first value in this stream.
+    filled_columns: HashSet<(u32, String)>,
+    /// Those of them that the caller has yet to take and store.
+    pub first_values: Vec<(u32, String)>,
 }
 
 impl StreamMappings {
@@ -55,6 +62,8 @@ impl StreamMappings {
             warned_of_marks_at: None,
             warned_of_moves: false,
             new_tables: HashSet::new(),
+            filled_columns: HashSet::new(),
+            first_values: Vec::new(),
         }
     }
 
@@ -81,6 +90,7 @@ impl StreamMappings {
             self.switch_to(&row.relation, commit_lsn, router)?;
             self.warn_of_restore(row);
         }
+        self.watch_empty_columns(row);
         let Some(MappedTable { mapping, mark, loaded_mark, .. }) = self.current.as_deref() else { return Ok(None) };
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
             // An UPDATE moved the row to this partition. It was already published when it was inserted.
@@ -123,6 +133,16 @@ impl StreamMappings {
     /// Otherwise, it stops the relay.
     pub fn parks_bad_tables(&self, on_poison: OnPoison) -> bool {
         on_poison == OnPoison::Park && self.known.outbox.kind().separates_tables()
+    }
+
+    #[inline]
+    fn watch_empty_columns(&mut self, row: &Row) {
+        let Some(table) = self.current.as_deref_mut() else { return };
+        while let Some(position) = table.empty_columns.iter().position(|(index, _)| has_value(row, *index)) {
+            let column = (table.table_oid, table.empty_columns.swap_remove(position).1);
+            self.filled_columns.insert(column.clone());
+            self.first_values.push(column);
+        }
     }
 
     /// A table that `pg_restore` creates can join while it is empty, and its rows are then streamed.
@@ -197,10 +217,21 @@ impl StreamMappings {
                      and restart walpost; a setting may list several names"
                     .to_owned(),
         };
-        let table = &self.known.outbox.of_row(relation.oid, &relation.schema, &relation.name);
-        let mapping = Mapping::of_stream(relation, table).map_err(unreadable)?;
         let known = self.known.table_of(relation).and_then(|oid| self.known.by_oid.get(&oid));
-        if known.and_then(|known| known.inspected_at).is_some_and(|position| commit_lsn > position) {
+        let inspected_at = known.and_then(|known| known.inspected_at);
+        let follows_inspection = inspected_at.is_some_and(|position| commit_lsn > position);
+        let mut table = self.known.outbox.of_row(relation.oid, &relation.schema, &relation.name);
+        let columns = &mut table.own.columns.known;
+        let table_oid = columns.table_oid;
+        columns.may_be_outdated = inspected_at.is_none() || follows_inspection;
+        for column in &mut columns.columns {
+            if self.filled_columns.contains(&(table_oid, column.name.clone())) {
+                column.has_value = Some(true);
+            }
+        }
+        let table = &table;
+        let mapping = Mapping::of_stream(relation, table).map_err(unreadable)?;
+        if follows_inspection {
             mapping.require_all_columns(relation, table).map_err(unreadable)?;
         }
         router.bind(relation, &mapping).map_err(unreadable)?;
@@ -227,6 +258,7 @@ impl StreamMappings {
             .unwrap_or_default()
             .filter(|it| it.column != MARK || !known.is_some_and(|known| known.new_rows_are_marked))
             .and_then(|it| Some((relation.columns.iter().position(|column| column.name == it.column)?, it)));
-        Ok(MappedTable { relation: relation.clone(), mapping, mark, loaded_mark })
+        let empty_columns = mapping.empty_columns(relation, table);
+        Ok(MappedTable { relation: relation.clone(), mapping, mark, loaded_mark, table_oid, empty_columns })
     }
 }

@@ -75,7 +75,7 @@ impl RowMapper {
         let moment =
             if is_carried { Moment::Read { now: committed, utc_offset: None } } else { Moment::Committed(committed) };
         let message = match mapping.due(row, moment) {
-            None => mapping.message(row),
+            None => mapping.message_at(row, moment),
             Some(due) => match publisher.key_of(row) {
                 Some(key) => return publisher.list(key, due, position),
                 None => Err(cannot_wait()),
@@ -94,6 +94,9 @@ impl RowMapper {
         publisher.publish(row, mapping, position, routed, now);
         if self.mappings.marked_rows > 0 {
             self.count_marked(metrics);
+        }
+        while let Some((table_oid, column)) = self.mappings.first_values.pop() {
+            publisher.note_first_value(table_oid, column);
         }
     }
 

@@ -212,12 +212,10 @@ impl Run<'_> {
         let migration = self.postgres.sql(&self.outbox.name);
         // A parked message among the rows of a gap can be parked twice, as the manual says.
         let may_mismatch = self.history.layout == Layout::Tenants && self.too_large.is_none();
+        let mismatch = unfollowed_rename("tenant_0.outbox", "payload", "old");
         let (cause, repair) = match obstacle {
             Obstacle::Locked => ("begin; lock tenant_0.outbox", "commit"),
-            Obstacle::Mismatched if may_mismatch => (
-                "alter table tenant_0.outbox rename payload to old",
-                "alter table tenant_0.outbox rename old to payload",
-            ),
+            Obstacle::Mismatched if may_mismatch => (&*mismatch, "alter table tenant_0.outbox rename old to payload"),
             Obstacle::None | Obstacle::Mismatched => ("", ""),
         };
         migration.execute(cause);
