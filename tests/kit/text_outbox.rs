@@ -202,6 +202,11 @@ impl ShortPayloadOutbox {
         self.sql.execute(&self.sql.value(&format!("select string_agg({statements}, ';') from pg_publication")));
     }
 
+    /// Creates a publication with a column list, which `walpost setup` extends by the columns that it needs.
+    pub fn list_columns(&self) {
+        self.sql.execute("create publication walpost for table outbox_messages (payload) with (publish = 'insert')");
+    }
+
     /// Drops the slots as soon as no relay holds them.
     #[track_caller]
     pub fn lose_slots(&self) {

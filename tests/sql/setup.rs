@@ -45,6 +45,9 @@ async fn setup_publishes_the_mapped_columns_and_updates_the_checkpoint_when_they
     let database = TestDatabase::new("columns").await;
     database.sql(include_str!("../../sql/001_outbox_table.sql")).await;
     database.sql("ALTER TABLE outbox_messages ADD COLUMN tenant text, ADD COLUMN noise jsonb").await;
+    if database.version >= catalog::COLUMN_LISTS {
+        database.sql("CREATE PUBLICATION walpost FOR TABLE outbox_messages (payload) WITH (publish = 'insert')").await;
+    }
     database.setup(SetupArgs::default()).await;
     let mut settings = database.settings();
     settings.main.header_columns.insert("tenant".into(), "tenant".into());

@@ -227,8 +227,7 @@ impl Preparation {
     }
 
     async fn set_up(&mut self, client: &SqlSession) -> Fallible {
-        // A column list would make Postgres refuse some of a developer's migrations.
-        let args = &SetupArgs { at_start: true, all_columns: self.settings.is_development, ..SetupArgs::default() };
+        let args = &SetupArgs { at_start: true, ..SetupArgs::default() };
         let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.settings).await;
         // The relay's own startup checks report these problems in more detail.
         let is_reported =

@@ -12,13 +12,10 @@ use crate::message::outbox::{Field, MARK, Mapping, MappingError, UndecidedColumn
 use crate::message::receipt::ReceiptPlan;
 use crate::message::router::{Router, TemplateError};
 use crate::names::quote_ident;
-use crate::pgoutput::decoder::BYTEA_OID;
-use crate::pgoutput::oid::{INTEGERS, JSON, JSONB};
+use crate::pgoutput::oid::INTEGERS;
 
 /// PostgreSQL's OID of the type `oid`.
 const OID: u32 = 26;
-/// PostgreSQL's OID of the type `xml`.
-const XML: u32 = 142;
 
 /// The reasons why the settings do not match the table.
 #[derive(Debug, thiserror::Error)]
@@ -83,15 +80,6 @@ pub(crate) fn useful_columns(table: &Table, facts: &TableFacts) -> Vec<String> {
         }
     }
     names
-}
-
-/// Returns whether the publication should list the mapped columns. A column list makes Postgres refuse migrations of
-/// these columns, so it is used only to keep a column of a large type out of the stream, or to publish a generated
-/// column.
-pub(crate) fn needs_list(table: &TableFacts, mapped: &[String]) -> bool {
-    let is_large = |column: &ColumnFacts| matches!(column.value_type_oid, JSON | JSONB | BYTEA_OID | XML);
-    table.columns.iter().any(|column| !mapped.contains(&column.name) && is_large(column))
-        || has_generated(table, mapped)
 }
 
 /// Returns whether a mapped column is generated. Postgres sends such a column only if the publication lists it.

@@ -31,7 +31,7 @@ pub struct DesiredState<'a> {
     pub columns: Option<Vec<String>>,
     /// The columns that identify a row or can hold it back, which a column list includes too.
     pub key: Vec<String>,
-    /// Use no column list, even if it would keep large columns out of the stream.
+    /// Remove an existing column list, even if it keeps columns out of the stream.
     pub all_columns: bool,
     /// Remove a column list that is not wanted, even if nothing else requires a change of the publication.
     pub removes_list: bool,
@@ -284,14 +284,14 @@ fn publication_steps(
         names.filter(|name| mapped.contains(name) || wanted.key.contains(name)).collect::<Vec<String>>()
     });
     let listed = present.table.zip(needed.as_deref()).and_then(|(table, mapped)| {
-        // An existing list may keep columns private, so it stays unless it names them all.
+        // A column list hides new columns from the relay, and makes Postgres refuse migrations, so only a generated
+        // column gets one. An existing list may keep columns private, so it stays unless it names them all.
         let names: Vec<String> = table.columns.iter().map(|column| column.name.clone()).collect();
         let hides = |publication: &PublicationFacts| {
             publication.without(&names).iter().any(|it| !mapped.contains(&(*it).to_owned()))
         };
-        let is_useful =
-            has_list && present.publication.is_some_and(hides) || !has_list && columns::needs_list(table, mapped);
-        (is_useful && !wanted.all_columns || columns::has_generated(table, mapped)).then_some(mapped)
+        let keeps_list = has_list && present.publication.is_some_and(hides) && !wanted.all_columns;
+        (keeps_list || columns::has_generated(table, mapped)).then_some(mapped)
     });
     let entry = table_entry(table, listed, present.version);
     if entry != table && present.publication.is_none_or(|publication| !publication.covers()) {

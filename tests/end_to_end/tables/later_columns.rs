@@ -62,18 +62,20 @@ fn only_the_rows_that_use_a_new_column_are_parked_until_a_setting_decides() {
 #[test]
 fn a_new_column_available_at_is_used_as_soon_as_the_relay_can_release_rows() {
     let postgres = Postgres::start_major(MAJOR);
-    // The large column gives the publication a column list.
-    for more in ["", "snapshot jsonb"] {
-        let mut outbox = ShortPayloadOutbox::new(&postgres, more);
+    for has_list in [false, true] {
+        let mut outbox = ShortPayloadOutbox::new(&postgres, "snapshot jsonb");
+        if has_list {
+            outbox.list_columns();
+        }
         let (role, url) = outbox.role(&postgres);
         outbox.run(&format!("setup --grants {role}"));
         let grant = outbox.walpost(&format!("setup --grants {role}"));
         outbox.set("DATABASE_URL", &url).sql.execute("alter table outbox_messages add available_at timestamptz");
         let relay = outbox.walpost("run --setup").spawn();
-        if more.is_empty() {
-            add_with(&outbox, "k", "parked", "available_at", "now() + '1 day'");
-        } else {
+        if has_list {
             relay.wait_log("column list omits it", seconds(40));
+        } else {
+            add_with(&outbox, "k", "parked", "available_at", "now() + '1 day'");
         }
         outbox.add("a");
         outbox.wait_published("a");
@@ -82,7 +84,7 @@ fn a_new_column_available_at_is_used_as_soon_as_the_relay_can_release_rows() {
         relay.wait_log("waits for its time in available_at", seconds(40));
         outbox.run("parked retry --all");
         add_with(&outbox, "k", "listed", "available_at", "now() + '1 day'");
-        wait_for(seconds(40), "the future rows to wait", || waiting_rows(&outbox) == 1 + i64::from(more.is_empty()));
+        wait_for(seconds(40), "the future rows to wait", || waiting_rows(&outbox) == 1 + i64::from(!has_list));
         assert_eq!(outbox.published(), "a");
         outbox.sql.execute("update outbox_messages set available_at = now() where payload = 'listed'");
         outbox.wait_published("a listed");

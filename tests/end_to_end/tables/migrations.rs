@@ -11,16 +11,16 @@ fn keys(outbox: &ShortPayloadOutbox) -> Vec<String> {
 }
 
 #[test]
-fn columns_can_be_widened_unless_the_publication_needs_a_column_list() {
+fn columns_can_be_widened_unless_the_publication_has_a_column_list() {
     let postgres = Postgres::start_major(MAJOR);
-    let table = |more: &str| {
-        format!(
-            "create table outbox_messages (id serial primary key, aggregate_id varchar(9) default 'k', payload text, {more})"
-        )
-    };
+    let table = "create table outbox_messages
+        (id serial primary key, aggregate_id varchar(9) default 'k', payload text, snapshot jsonb)";
     let widen = "alter table outbox_messages alter id type bigint, alter aggregate_id type text";
-    for (more, has_list) in [("last_error text", false), ("snapshot jsonb", true)] {
-        let outbox = ShortPayloadOutbox::with(&postgres, &table(more));
+    for has_list in [false, true] {
+        let outbox = ShortPayloadOutbox::with(&postgres, table);
+        if has_list {
+            outbox.list_columns();
+        }
         outbox.run("setup");
         let _relay = outbox.walpost("run").spawn();
         outbox.add("a");

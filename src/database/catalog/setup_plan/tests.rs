@@ -21,7 +21,6 @@ fn table() -> TableFacts {
 }
 
 fn column(name: &str, type_name: &str) -> ColumnFacts {
-    // An unmapped JSON column makes a column list worthwhile.
     let type_oid = if name == "attempts" { crate::pgoutput::oid::JSONB } else { 25 };
     ColumnFacts {
         number: 1,
@@ -139,10 +138,9 @@ fn existing_objects_are_not_recreated() {
 }
 
 #[test]
-fn only_mapped_columns_are_published_if_the_version_has_column_lists() {
-    let of = |version| sql_of(&planned(version, None, None), SetupObjectKind::Publication);
-    assert!(of(150_000).contains("public.outbox_messages (aggregate_id, payload) WITH"), "{}", of(150_000));
-    assert!(of(140_011).contains("public.outbox_messages WITH"), "{}", of(140_011));
+fn an_unused_large_column_gives_a_new_publication_no_column_list() {
+    let created = sql_of(&planned(150_000, None, None), SetupObjectKind::Publication);
+    assert!(created.contains("public.outbox_messages WITH"), "{created}");
 }
 
 #[test]
@@ -153,10 +151,7 @@ fn a_table_is_added_to_a_publication_under_a_lock_with_a_timeout() {
     let locked = "BEGIN;\nSET LOCAL lock_timeout = '5s';\nLOCK TABLE public.outbox_messages IN SHARE UPDATE EXCLUSIVE MODE;\n\
                   SET LOCAL lock_timeout = '500ms';\nLOCK TABLE public.outbox_messages IN SHARE MODE;\n";
     let added = sql_of(&planned(170_000, Some(&other), Some(&slot())), SetupObjectKind::Publication);
-    assert_eq!(
-        added,
-        format!("{locked}ALTER PUBLICATION walpost ADD TABLE public.outbox_messages (aggregate_id, payload);\nCOMMIT;")
-    );
+    assert_eq!(added, format!("{locked}ALTER PUBLICATION walpost ADD TABLE public.outbox_messages;\nCOMMIT;"));
     // A new publication also needs the lock if a slot already exists.
     assert!(sql_of(&planned(170_000, None, Some(&slot())), SetupObjectKind::Publication).starts_with(locked));
 }

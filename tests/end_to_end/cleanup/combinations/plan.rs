@@ -49,7 +49,7 @@ pub struct Features {
     pub cleanup: Cleanup,
     pub is_partitioned: bool,
     pub has_filter: bool,
-    /// A large column that walpost does not need, so the publication gets a column list.
+    /// A column that walpost does not need. The publication of a single table without shards omits it by a column list.
     pub has_unused_column: bool,
     /// Whether a setting names the column `customer` as the key of the records.
     pub has_key_setting: bool,

@@ -84,6 +84,15 @@ impl Trial {
         if features.has_earlier_rows {
             trial.insert("earlier", Duty::Keep);
         }
+        if features.has_unused_column && features.shards == 1 && per_relay == 1 {
+            let filter = if features.has_filter { "where (status = 'READY')" } else { "" };
+            for table in features.tables() {
+                trial.sql.execute(&format!(
+                    "create publication of_{table} for table {table} (payload) {filter}
+                     with (publish = 'insert', publish_via_partition_root = true)"
+                ));
+            }
+        }
         let setup =
             if features.shards == 1 { "setup".to_owned() } else { format!("setup --shards {}", features.shards) };
         trial.for_each_outbox(|trial| _ = trial.run(Shell::OfRelay, &setup, &[0]));
