@@ -15,8 +15,8 @@ use crate::kafka::refusal::{TopicProblem, is_denied, is_missing, is_unreachable}
 use crate::kafka::worker::{RequestReceiver, WorkerHandle};
 
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
-/// While a topic has partitions that its keys do not use, the worker looks this often whether they were accepted.
-const ACCEPTANCE_EVERY: Duration = Duration::from_millis(500);
+/// The worker looks this often whether other placements were loaded, as at the start of a session or after an acceptance.
+const PLACEMENTS_EVERY: Duration = Duration::from_millis(500);
 /// The topics of a group count as missing once none of them has got its leaders for this long.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which such a topic is described again.
@@ -74,10 +74,7 @@ impl MetadataWorker {
         let mut refresh_at = Instant::now() + REFRESH_EVERY;
         let placements = self.admin.cluster.placements.clone();
         loop {
-            let mut timeout = if self.postponed.is_empty() { refresh_at - Instant::now() } else { Duration::ZERO };
-            if !placements.grown().is_empty() {
-                timeout = timeout.min(ACCEPTANCE_EVERY);
-            }
+            let timeout = if self.postponed.is_empty() { PLACEMENTS_EVERY } else { Duration::ZERO };
             let Some(batch) = self.next_batch(timeout) else { return };
             self.admin.reconnect_if_outdated();
             self.is_reconnected = false;

@@ -110,7 +110,9 @@ fn the_topics_of_an_earlier_release_get_their_number_without_an_event_and_hand_b
     // Release 0.8.0 has only noted the topic's name in the checkpoint.
     outbox.sql.execute("delete from walpost.topics");
     let relay = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
-    wait_for(seconds(60), "the number", || {
+    relay.wait_streaming();
+    // The periodic refresh of the metadata would come too late.
+    wait_for(seconds(25), "the number", || {
         outbox.sql.is_true("select exists (select from walpost.topics where partitions = 1)")
     });
     relay.stop();
