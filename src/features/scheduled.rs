@@ -112,7 +112,7 @@ async fn failed_release(
         // undefined_function and invalid_schema_name
         Some("42883" | "3F000") => reinstall,
         // undefined_column and datatype_mismatch
-        Some("42703" | "42804") => "the rows wait until the columns of both tables match",
+        Some("42703" | "42804") => "the rows wait until the columns match again",
         _ if error.is_lock_timeout() => "the rows wait until the transaction that holds the lock has ended",
         _ => "the rows wait until the cause is fixed",
     };

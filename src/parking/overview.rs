@@ -40,7 +40,7 @@ pub(crate) async fn unsendable(
     parking::messages::list_without(client, slots, false, limit, Some(ROUTE)).await
 }
 
-/// Counts the messages behind which nothing can wait, because they lack a valid topic or key.
+/// Counts the messages behind which nothing can wait, because they lack a valid topic or key, or may not be due yet.
 pub(crate) async fn without_queue(client: &Client, slots: &[String]) -> Result<u64, QueryError> {
     let count: i64 =
         query::read(client, WHAT).one(statement!(parked_overview, without_queue), &[&slots, &ROUTE]).await?;

@@ -15,9 +15,11 @@ pub(super) async fn check(client: &Client, slot: &str, messages: u64) -> CheckRe
     let consequence = match overview::without_queue(client, &slots).await.unwrap_or_default() {
         0 => "later messages with the same topic and key are queued behind them".to_owned(),
         overtaken if overtaken >= messages => {
-            "later events overtake them, because they lack a valid topic or key".to_owned()
+            "later events overtake them, because they lack a valid topic or key, or may not be due yet".to_owned()
         }
-        overtaken => format!("later events overtake the {overtaken} without a valid topic or key, but not the others"),
+        overtaken => {
+            format!("later events overtake the {overtaken} that lack a valid topic or key, or may not be due yet")
+        }
     };
     let why = format!("these messages are not in Kafka, and {consequence}");
     CheckResult::warn("slot.parked", saw, why, "run `walpost parked list` to see the causes and what to do")

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::row_moves::{moving_columns, moving_columns_of};
-use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts};
+use super::{ColumnFacts, GENERATED_COLUMNS, GeneratedKind, PublicationFacts, TableFacts, due_column};
 use crate::config::Table;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind};
@@ -206,6 +206,11 @@ pub(crate) fn undecided(table: &Table, facts: &TableFacts, is_omitted: impl Fn(&
     let name = facts.sql();
     let describe = |column: &UndecidedColumn| {
         let mut diagnosis = column.diagnosis(&name);
+        if column.name == Field::AvailableAt.name() && due_column::with_later_column(table, facts).is_some() {
+            "run `walpost setup` as the owner, with --grants if the relay has its own role, and the relay uses the \
+             column; then run `walpost parked retry --all`"
+                .clone_into(&mut diagnosis.remedy);
+        }
         if is_omitted(&column.name) {
             diagnosis.reason = format!(
                 "the new column {:?} of {name} is not mapped, and the publication's column list omits it, so each row is \

@@ -146,7 +146,8 @@ impl Cleaner {
                 Vec::from_iter(ids).join(", "),
                 first.error
             ),
-            "the other rows are not affected. Correct these rows, or the constraint or trigger that rejects them",
+            "the other rows are not affected. Correct the constraint or trigger, or those columns of the rows that are not \
+             published, because cleanup keeps a row that no longer matches its record",
         )))
     }
 }

@@ -92,6 +92,8 @@ impl Scheduler {
         if let Some(name) = &scheduled_name {
             tracing::info!("releasing the scheduled events of {name}");
         }
+        // An earlier task may have failed only because it did not know of a migration. This one reports what still fails.
+        self.telemetry.set_warning(WarningKind::ScheduledRows, None);
         let task = ReleaseTask {
             connector: self.connector.clone(),
             telemetry: self.telemetry.clone(),

@@ -87,10 +87,17 @@ fn setting(field: Field) -> String {
 fn losses(columns: &[VanishedColumn]) -> String {
     let loss = |VanishedColumn { field, names }: &VanishedColumn| {
         let quoted = Vec::from_iter(names.iter().map(|name| toml::Value::from(name.as_str()).to_string())).join(", ");
-        let renamed = format!("lacks the column {quoted}; set {} to [\"OTHER_NAME\", {quoted}]", setting(*field));
+        let (name, variable, plain) = (field.name(), field.name().to_uppercase(), names.join(","));
+        let moved = format!(
+            "lacks the column {quoted}, which the records use; if its values have moved to another column, set \
+             columns.{name} = [\"OTHER_NAME\", {quoted}] (WALPOST_COLUMNS_{variable}=OTHER_NAME,{plain})"
+        );
         match field {
-            Field::Payload => renamed,
-            _ => format!("{renamed} if it was renamed, or to [{quoted}, \"{NO_COLUMN}\"] if it was dropped"),
+            Field::Payload => moved,
+            _ => format!(
+                "{moved}; if they are no longer needed, set columns.{name} = [{quoted}, \"{NO_COLUMN}\"] \
+                 (WALPOST_COLUMNS_{variable}={plain},{NO_COLUMN})"
+            ),
         }
     };
     columns.iter().map(loss).collect::<Vec<_>>().join(", and it ")

@@ -13,7 +13,7 @@ use crate::database::state::receipts::ReceiptOutcome;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::refusal::without_broker_text;
 use crate::kafka::{BlockedTopic, Ticket};
-use crate::message::outbox::Mapping;
+use crate::message::outbox::{Mapping, PoisonReason};
 use crate::message::router::Record;
 use crate::parking::messages::ParkedSize;
 use crate::parking::queues::reference::{
@@ -34,6 +34,9 @@ impl<O: PublishObserver> Publisher<'_, O> {
             let effect = match message.scope() {
                 Some(scope) if scope.is_table() => "later rows of its table are queued behind it",
                 Some(_) => "later messages with the same topic and key are queued behind it",
+                None if reason == PoisonReason::UndecidedTime.as_str() => {
+                    "it may not be due yet, so no later message waits for it"
+                }
                 None => "it has no valid topic or no key, so no later message waits for it",
             };
             tracing::error!(

@@ -60,6 +60,36 @@ fn only_the_rows_that_use_a_new_column_are_parked_until_a_setting_decides() {
 }
 
 #[test]
+fn waiting_rows_are_released_after_their_due_column_was_renamed_and_no_warning_remains() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamptz");
+    let relay = outbox.walpost("run --setup").spawn();
+    relay.wait_streaming();
+    add_with(&outbox, "k", "a", "available_at", "now() + '1 day'");
+    wait_for(seconds(40), "the row to wait", || waiting_rows(&outbox) == 1);
+    outbox
+        .sql
+        .execute("alter table outbox_messages rename available_at to due; update outbox_messages set due = now()");
+    outbox.wait_published("a");
+    wait_for(seconds(40), "no warning", || relay.status()["warnings"].as_array().is_some_and(Vec::is_empty));
+}
+
+#[test]
+fn the_variable_that_is_printed_for_a_dropped_column_lets_the_relay_continue() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "event_type text default 'Placed'");
+    outbox.run("setup");
+    outbox.add("a");
+    outbox.catch_up();
+    outbox.sql.execute("alter table outbox_messages drop event_type");
+    outbox.add("b");
+    let refusal = outbox.refuses("run --until-caught-up", 78);
+    assert!(refusal.contains("(WALPOST_COLUMNS_EVENT_TYPE=event_type,NULL)"), "{refusal}");
+    outbox.set("COLUMNS_EVENT_TYPE", "event_type,NULL").catch_up();
+    assert_eq!(outbox.published(), "a b");
+}
+
+#[test]
 fn a_new_column_available_at_is_used_as_soon_as_the_relay_can_release_rows() {
     let postgres = Postgres::start_major(MAJOR);
     for has_list in [false, true] {
@@ -80,7 +110,9 @@ fn a_new_column_available_at_is_used_as_soon_as_the_relay_can_release_rows() {
         outbox.add("a");
         outbox.wait_published("a");
 
-        grant.succeeds(seconds(60));
+        relay.wait_log("and the relay uses the column", seconds(40));
+        let said = grant.succeeds(seconds(60)).stdout;
+        assert!(!said.contains("columns.available_at"), "{said}");
         relay.wait_log("waits for its time in available_at", seconds(40));
         outbox.run("parked retry --all");
         add_with(&outbox, "k", "listed", "available_at", "now() + '1 day'");

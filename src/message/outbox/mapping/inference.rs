@@ -166,7 +166,10 @@ impl Mapping {
                  set columns.{field} = {column:?}"
             ))
         };
-        Field::ALL.into_iter().filter_map(unused).collect()
+        // An undecided column has its own warning.
+        let undecided = mapping.find_undecided(relation, table);
+        let is_decided = |field: &Field| !undecided.iter().any(|column| column.field == *field);
+        Field::ALL.into_iter().filter(is_decided).filter_map(unused).collect()
     }
 
     /// Returns warnings about what the mapping of `relation` omits or can only guess. They are not errors, because an
