@@ -192,7 +192,7 @@ combinations: ## cleanup with random features, faults and commands (range=1..100
 	  $(cargo_test) --test end_to_end -- --ignored --nocapture cleanup::combinations::
 
 # The commits of the releases whose stored data must stay usable, with the oldest first.
-releases := 715cab0 858526a 9be9139 8452a37 3dc2f11 4ca5465 c1544d0 f0b99f2 1f42372
+releases := 715cab0 858526a 9be9139 8452a37 3dc2f11 4ca5465 c1544d0 f0b99f2 1f42372 fc01f62
 upgrade: ## upgrades from earlier releases, and a rolling update from the last one; builds those releases once
 	binaries=$$(for commit in $(releases); do scripts/previous-release $$commit || exit; done) && \
 	  $(MAKE) --no-print-directory binary && WALPOST_TEST_RELEASES=$$binaries \
