@@ -168,7 +168,7 @@ fn the_events_that_an_earlier_release_has_deferred_arrive_in_order() {
         relay.stop();
         deferral::add_late(&outbox, 801..=810);
         Kafka::shared().create_topic(&late, 1, &[]);
-        outbox.upgrade();
+        outbox.use_program(None);
         outbox.catch_up();
         let values: Vec<_> = Kafka::shared().read(&[&late]).into_iter().filter_map(|record| record.value).collect();
         assert_eq!(values, (1..=810).map(|number| number.to_string().into_bytes()).collect::<Vec<_>>());
