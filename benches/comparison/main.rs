@@ -128,8 +128,7 @@ fn run(cli: Cli) -> Result<(), Box<dyn Error>> {
     }
 }
 
-/// Returns the folder `bench` in the target directory. This program is in `release/deps` there.
+/// Returns the folder `bench` in the target directory.
 fn folder() -> PathBuf {
-    let program = std::env::current_exe().expect("the path of this program");
-    program.ancestors().nth(3).expect("a target directory").join("bench")
+    kit::target_dir().join("bench")
 }

@@ -54,7 +54,7 @@ pub fn target_dir() -> PathBuf {
 }
 
 fn profile_dir() -> PathBuf {
-    test_program().ancestors().nth(2).expect("a program in TARGET/PROFILE/deps").to_owned()
+    test_program().ancestors().nth(5).expect("a program in TARGET/PROFILE/build/PACKAGE/HASH/out").to_owned()
 }
 
 fn test_program() -> PathBuf {
