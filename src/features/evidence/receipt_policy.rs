@@ -1,7 +1,7 @@
 //! Decides which rows of a table need receipts as their evidence.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64};
 
 use futures_util::future::try_join_all;
 
@@ -14,7 +14,7 @@ use crate::stream::window::receipts::{ReceiptPolicy, RowsOutsideHorizon, TableRe
 
 /// The maximum number of receipts that a session issues for [`RowsOutsideHorizon`]. Without cleanup, nothing removes
 /// the receipts of a plain table.
-const EARLY_RECEIPTS_MAX: u64 = 250_000;
+const EARLY_RECEIPTS_MAX: i64 = 250_000;
 
 impl ReceiptPolicy {
     /// Reads the policy for a table. `row_filter` is the filter of the table's publication.
@@ -56,9 +56,9 @@ impl ReceiptPolicy {
         if let Some(why) = not_plain {
             tracing::debug!("the published rows of {} are recorded in walpost.receipts, because {why}", facts.sql());
         }
-        let limit = if CleanupMode::asked_for(table).is_empty() { EARLY_RECEIPTS_MAX } else { u64::MAX };
+        let limit = if CleanupMode::asked_for(table).is_empty() { EARLY_RECEIPTS_MAX } else { i64::MAX };
         let early_rows = first_id.filter(|(_, first_row)| *first_row > 0).map(|(id_column, first_row)| {
-            RowsOutsideHorizon { id_column, first_row, receipts_left: AtomicU64::new(limit) }
+            RowsOutsideHorizon { id_column, first_row, receipts_left: AtomicI64::new(limit) }
         });
         Ok(ReceiptPolicy {
             plan: Some(TableReceiptPlan::FromCatalog(columns::receipt_plan(table, facts, &mapping, &mapped))),

@@ -44,12 +44,11 @@ impl AdminClient {
                 refuse_all(names, &TopicProblem::new(SINGLE_REPLICA, text))
             }
             // The controller would apply its own default, which may be a single replica.
-            TopicsCreate::Create { partitions, replication: DEFAULT_REPLICATION }
-                if let Some(defaults) = self.defaults_for_replicated(first) =>
-            {
-                match defaults.replication {
-                    Some(replication) => self.create_as_specified(names, partitions, replication),
-                    None => self.create_replicated(names, partitions.into()),
+            TopicsCreate::Create { partitions, replication: DEFAULT_REPLICATION } => {
+                match self.defaults_for_replicated(first).map(|defaults| defaults.replication) {
+                    Some(Some(replication)) => self.create_as_specified(names, partitions, replication),
+                    Some(None) => self.create_replicated(names, partitions.into()),
+                    None => self.create_as_specified(names, partitions, DEFAULT_REPLICATION),
                 }
             }
             TopicsCreate::Create { partitions, replication } => {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use crate::config::{Outbox, Table};
 use crate::database::catalog::{TableFacts, columns};
@@ -58,14 +58,13 @@ impl TableReceiptPlan {
 pub(crate) struct RowsOutsideHorizon {
     pub(crate) id_column: String,
     pub(crate) first_row: i64,
-    pub(crate) receipts_left: AtomicU64,
+    pub(crate) receipts_left: AtomicI64,
 }
 
 impl RowsOutsideHorizon {
     fn takes_receipt(&self, id: &[u8]) -> bool {
         let id = std::str::from_utf8(id).ok().and_then(|id| id.parse::<i64>().ok());
-        let take = || self.receipts_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
-        id.is_some_and(|id| id < self.first_row) && take().is_ok()
+        id.is_some_and(|id| id < self.first_row) && self.receipts_left.fetch_sub(1, Ordering::Relaxed) > 0
     }
 }
 
