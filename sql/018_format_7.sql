@@ -32,4 +32,34 @@ CREATE TABLE IF NOT EXISTS walpost.columns (
     PRIMARY KEY (outbox, table_oid, name)
 );
 
+-- Carries the reports of sql/122_report_updates.sql into the WAL. Each is deleted at once, so the table is always empty.
+-- Only the owner of an outbox may write to it, so the privileges that defaults have granted are revoked.
+DO $reports$
+DECLARE grantee text;
+BEGIN
+    IF to_regclass('walpost.updated_rows') IS NOT NULL THEN RETURN; END IF;
+    CREATE TABLE walpost.updated_rows (
+        id            uuid PRIMARY KEY DEFAULT gen_random_uuid(), -- lets a publication of all tables stream the deletion
+        table_oids    oid[] NOT NULL,  -- the row's table and its partitioned ancestors
+        columns       text[] NOT NULL,
+        old_row       text,            -- null if the row is too large
+        new_row       text,
+        omitted_by    text[] NOT NULL, -- the publications whose row filter rejects the new row
+        changes_shard boolean NOT NULL
+    );
+    FOR grantee IN
+        SELECT DISTINCT CASE acl.grantee WHEN 0 THEN 'PUBLIC' ELSE acl.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) acl WHERE c.oid = 'walpost.updated_rows'::regclass AND acl.grantee <> c.relowner
+    LOOP
+        EXECUTE 'REVOKE ALL ON TABLE walpost.updated_rows FROM ' || grantee;
+    END LOOP;
+    -- A role that makes dumps must be able to read every table.
+    FOR grantee IN
+        SELECT CASE acl.grantee WHEN 0 THEN 'PUBLIC' ELSE acl.grantee::regrole::text END
+        FROM pg_class c, aclexplode(c.relacl) acl WHERE c.oid = 'walpost.parked_messages'::regclass AND acl.privilege_type = 'SELECT'
+    LOOP
+        EXECUTE 'GRANT SELECT ON TABLE walpost.updated_rows TO ' || grantee;
+    END LOOP;
+END $reports$;
+
 UPDATE walpost.schema_version SET format = 7 WHERE format < 7;

@@ -133,6 +133,7 @@ pub struct Postgres {
     pub publication: String,
     /// Whether the server sends large transactions before they commit.
     pub streaming: bool,
+    pub update_trigger: bool,
     pub wait_until_visible: WaitUntilVisible,
     /// If `slot` belongs to a shard, this is the configured slot name.
     pub sharded_slot: Option<String>,

@@ -100,6 +100,8 @@ bugs! {
     HoldsLogicalMessages,
     /// Streamed rows are held beyond the budget.
     HoldsWithoutBound,
+    /// A row is published as it was inserted, although its transaction has updated it.
+    IgnoresReports,
     /// A Relation message in a streamed block applies to other transactions before its own commits.
     SharesUncommittedRelations,
     /// The Relation messages of a streamed transaction are forgotten when it commits.

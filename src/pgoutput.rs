@@ -5,6 +5,8 @@
 //!  decoder    converts messages to SourceEvents
 //!  relations  remembers the table definitions
 //!  streamed   holds the rows of streamed transactions until they commit
+//!  merge      holds the rows of a committed transaction, and applies its updates to them
+//!  report     parses the reports of those updates
 //!  logical    converts logical decoding messages to rows
 //! ```
 
@@ -19,9 +21,11 @@ use crate::units::Lsn;
 
 pub mod decoder;
 pub(crate) mod logical;
+pub mod merge;
 pub(crate) mod oid;
 pub mod parser;
 mod relations;
+mod report;
 pub mod streamed;
 
 /// An event of the replication stream. Transactions appear in commit order.
@@ -29,8 +33,12 @@ pub mod streamed;
 pub enum SourceEvent {
     /// A transaction that has committed begins. `final_lsn` is its commit LSN.
     Begin { final_lsn: Lsn, commit_time: SystemTime, xid: u32 },
-    /// An inserted row of a published table.
+    /// An inserted row of a published table, in the form in which its transaction committed it.
     Row(Row),
+    /// This many positions of the transaction belong to reports, or to rows that an update took out of the row filter.
+    Skipped(u32),
+    /// An update of a row of this transaction needs an operator's attention.
+    UpdateProblem(merge::UpdateProblem),
     /// The transaction ends. Only `end_lsn` may be confirmed for it.
     Commit { commit_lsn: Lsn, end_lsn: Lsn },
     /// A change other than an insert, which is only counted.
@@ -49,6 +57,8 @@ pub enum IgnoredChange {
     UnsafeMessage,
     /// A Stream Abort for a transaction that was never streamed, which PostgreSQL 18 may send.
     StreamAbort,
+    /// A row of `walpost.updated_rows` that the trigger cannot have written.
+    MalformedReport,
 }
 
 impl IgnoredChange {
@@ -61,6 +71,7 @@ impl IgnoredChange {
             IgnoredChange::Message => "message",
             IgnoredChange::UnsafeMessage => "message_not_transactional",
             IgnoredChange::StreamAbort => "stream_abort",
+            IgnoredChange::MalformedReport => "malformed_report",
         }
     }
 }

@@ -484,6 +484,22 @@ tests:
         exp_samples: [{labels: '{alertname="WalpostCannotStart", instance="b:9464"}', value: 1}]
       - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 17m, exp_samples: []}
 
+  - name: a transaction is too large to be merged, and the trigger is then dropped
+    interval: 1m
+    input_series:
+      - *a
+      - {series: 'walpost_leader{job="walpost", instance="a:9464"}', values: "1x20"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="unmerged_update"}', values: "1x6 0x13"}
+      - {series: 'walpost_warning{job="walpost", instance="a:9464", name="unreported_updates"}', values: "0x4 1x7 0x7"}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="WalpostUnmergedUpdates"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{alertname="WalpostUnmergedUpdates"}', value: 1}]
+      - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 17m, exp_samples: []}
+
   - name: a cluster gets a second broker, and a topic later gets more partitions
     interval: 1m
     input_series:

@@ -165,7 +165,8 @@ SELECT jsonb_build_object(
     'tables', (
         SELECT coalesce(jsonb_agg(jsonb_build_object('schema', n.nspname, 'name', c.relname)), '[]')
         FROM (SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid ORDER BY r.oid LIMIT 50) r
-        JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace),
+        JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace
+        WHERE (n.nspname, c.relname) <> ('walpost', 'updated_rows')),
     'published', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
                    'schema', t.schemaname, 'name', t.tablename,
@@ -177,6 +178,7 @@ SELECT jsonb_build_object(
         SELECT coalesce(jsonb_agg(jsonb_build_object('schema', t.schemaname, 'name', t.tablename)), '[]')
         FROM (SELECT schemaname, tablename FROM pg_publication_tables
               WHERE pubname = p.pubname AND (schemaname, tablename) NOT IN (SELECT nspname, relname FROM family)
+                AND (schemaname, tablename) <> ('walpost', 'updated_rows')
               ORDER BY schemaname = 'walpost', schemaname, tablename LIMIT 100) t)
 )::text
 FROM pg_publication p

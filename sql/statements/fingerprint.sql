@@ -1,6 +1,7 @@
 -- name: fingerprint
 -- An expression for the fingerprint, which changes whenever the publication, its contents or the table is changed or
--- replaced. $1 publication, $2 schema and $3 name of the table. A long list is hashed.
+-- replaced. $1 publication, $2 schema and $3 name of the table. A long list is hashed. The entry for walpost.updated_rows
+-- counts neither here nor among the publication's tables, because no row is missed without it.
 --
 -- The table is marked as unlogged if any partition of it or of another published table is, because those rows are in no
 -- stream. pg_partition_tree() is avoided, because it would wait for the locks of DDL.
@@ -11,13 +12,14 @@ concat_ws(' ',
         (SELECT CASE WHEN length(listed.rows) > 200 THEN md5(listed.rows) ELSE listed.rows END
          FROM (SELECT string_agg(r.oid::text || '/' || r.xmin::text, ',' ORDER BY r.oid) AS rows
                FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
-               WHERE p.pubname = $1::text) listed), 'none'),
+               WHERE p.pubname = $1::text
+                 AND r.prrelid NOT IN (SELECT oid FROM pg_class WHERE relname = 'updated_rows' AND relnamespace = to_regnamespace('walpost'))) listed), 'none'),
     -- With several tables, a table that takes over another one's name is not published in its place.
     (SELECT 'names=' || left(md5(string_agg(n.nspname || '.' || c.relname, ',' ORDER BY c.oid)), 8) || ':'
             || string_agg(c.oid::text, ',' ORDER BY c.oid)
      FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
      JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-     WHERE p.pubname = $1::text HAVING count(*) > 1),
+     WHERE p.pubname = $1::text AND (n.nspname, c.relname) <> ('walpost', 'updated_rows') HAVING count(*) > 1),
     -- A table that inherits from a published one is not published with it. Its rows can be read through the outbox, but
     -- are in no stream.
     (WITH RECURSIVE named AS (

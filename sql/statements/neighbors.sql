@@ -46,7 +46,7 @@ ORDER BY 1
 -- Lists what reacts when cleanup changes a row. $1 the table's oid, $2 whether rows are marked, $3 whether they are
 -- deleted.
 SELECT 'trigger ' || quote_ident(tgname) FROM pg_trigger
-WHERE tgrelid = $1::oid AND NOT tgisinternal AND tgname <> 'walpost_reject_update' AND tgenabled IN ('O', 'A')
+WHERE tgrelid = $1::oid AND NOT tgisinternal AND tgname <> 'walpost_report_update' AND tgenabled IN ('O', 'A')
   AND ($2::bool AND tgtype & 16 > 0 OR $3::bool AND tgtype & 8 > 0)
 UNION ALL
 SELECT 'foreign key ' || quote_ident(conname) || ' of ' || conrelid::regclass::text FROM pg_constraint

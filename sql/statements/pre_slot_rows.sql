@@ -22,7 +22,8 @@ DELETE FROM walpost.backlogs WHERE slot_name = $1::text
 -- of the server, so the newest entry of the publication also counts. $1 slot, $2 publication.
 SELECT next.id - least(age(s.catalog_xmin), (
     SELECT min(age(r.xmin)) - 1 FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid
-    WHERE p.pubname = $2::text AND age(r.xmin) > 0))
+    WHERE p.pubname = $2::text AND age(r.xmin) > 0
+      AND r.prrelid NOT IN (SELECT oid FROM pg_class WHERE relname = 'updated_rows' AND relnamespace = to_regnamespace('walpost'))))
 FROM pg_replication_slots s, (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::int8) next (id)
 WHERE s.slot_name = $1::text AND s.catalog_xmin IS NOT NULL
 

@@ -57,5 +57,5 @@ ORDER BY 1
 
 -- name: waiting_rows
 -- Counts the rows that the slot has yet to send, without consuming them. $1 slot, $2 publication, as an identifier.
-SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I'))::int8
+SELECT count(*) FILTER (WHERE get_byte(data, 0) = ascii('I') AND substr(data, 2, 4) <> oidsend(reports_oid))::int8
 FROM pg_logical_slot_peek_binary_changes($1::text, NULL, NULL, 'proto_version', '1', 'publication_names', $2::text)

@@ -5,6 +5,7 @@
 -- later transaction has written all other columns, the table was probably a partition, whose rows are not new.
 WITH entries AS MATERIALIZED (
     SELECT r.prrelid FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid WHERE p.pubname = $1::text
+    AND r.prrelid NOT IN (SELECT oid FROM pg_class WHERE relname = 'updated_rows' AND relnamespace = to_regnamespace('walpost'))
 ), selected AS (
     SELECT oid, bool_or(is_published) AS is_published
     FROM (SELECT prrelid, true FROM entries
@@ -85,7 +86,7 @@ SELECT json_build_object(
             'was_served', c.oid = own.table_oid OR c.oid IN (SELECT table_oid FROM walpost.definitions WHERE outbox = $6::text),
             'is_behind_horizon', (age(r.xmin) NOT BETWEEN -100000000 AND age(own.horizon::xid)) IS TRUE)), '[]')
         FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid JOIN pg_class c ON c.oid = r.prrelid
-        WHERE p.pubname = $1::text))::text
+        WHERE p.pubname = $1::text AND (c.relnamespace, c.relname) <> ('walpost'::regnamespace, 'updated_rows')))::text
 FROM walpost.checkpoint own WHERE own.slot_name = $4::text
 
 -- name: last_members

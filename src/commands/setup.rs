@@ -38,6 +38,7 @@ mod reshard;
 mod scheduled;
 mod slot;
 mod tables;
+mod updates;
 mod upgrade;
 mod waiting_rows;
 
@@ -259,7 +260,7 @@ impl Setup<'_> {
                 self.accept_pre_slot_rows(outbox).await?;
             }
         }
-        Ok(())
+        self.report_updates(outbox).await
     }
 
     async fn warn_about_side_effects(&mut self, outbox: &Outbox) -> Fallible {
@@ -339,6 +340,7 @@ impl Setup<'_> {
             take_over.save(self.client, &outbox.postgres.slot).await?;
         }
         self.add_tables(outbox, &database, gap == GapDecision::None).await?;
+        self.try_reporting_updates(outbox).await?;
         let created_in = self.ensure_slot(outbox, &server, &database, gap == GapDecision::RecreateSlot).await?;
         let current = inspect(self.client, outbox).await?;
         if let Err(problem) = current.all_tables(self.client, outbox).await? {

@@ -124,7 +124,8 @@ impl TailArgs {
         let partitions = view::with_key_partitions(partitions.await.ok().flatten().unwrap_or_default(), &used);
         let mut tail = TailSession {
             stream,
-            decoder: Decoder::with_messages(outbox.messages.prefix.as_deref()),
+            decoder: Decoder::with_messages(outbox.messages.prefix.as_deref())
+                .merging(outbox.window.bytes, &publications),
             previewer: Previewer::new(outbox, tables, partitions)?,
             place: None,
             confirmed: Lsn::INVALID,
@@ -280,6 +281,10 @@ impl TailSession {
             if is_blocked || args.messages.is_some_and(|messages| self.shown >= messages) {
                 return Ok(false);
             }
+            if let Some(event) = self.decoder.next_released() {
+                self.on_event(event, args)?;
+                continue;
+            }
             let Some(frame) = self.stream.next()? else { return Ok(true) };
             let (start, data) = match frame {
                 Frame::XLogData { start, data, .. } => (start, data),
@@ -296,18 +301,27 @@ impl TailSession {
             if decoded.is_announced {
                 self.previewer.known().on_announced();
             }
-            match decoded.event {
-                Some(SourceEvent::Begin { final_lsn, commit_time, .. }) => {
-                    self.place = Some(RowPosition { commit_lsn: final_lsn, committed_at: commit_time, ordinal: 0 });
-                }
-                Some(SourceEvent::Commit { end_lsn, .. }) => {
-                    self.place = None;
-                    self.confirmed = self.confirmed.max(end_lsn);
-                }
-                Some(SourceEvent::Row(row)) => self.show(row, args)?,
-                Some(SourceEvent::Ignored(_)) | None => {}
+            if let Some(event) = decoded.event {
+                self.on_event(event, args)?;
             }
         }
+    }
+
+    fn on_event(&mut self, event: SourceEvent, args: &TailArgs) -> Fallible {
+        match event {
+            SourceEvent::Begin { final_lsn, commit_time, .. } => {
+                self.place = Some(RowPosition { commit_lsn: final_lsn, committed_at: commit_time, ordinal: 0 });
+            }
+            SourceEvent::Commit { end_lsn, .. } => {
+                self.place = None;
+                self.confirmed = self.confirmed.max(end_lsn);
+            }
+            SourceEvent::Row(row) => self.show(row, args)?,
+            SourceEvent::Skipped(positions) => self.place.iter_mut().for_each(|place| place.ordinal += positions),
+            SourceEvent::UpdateProblem(problem) => tracing::warn!("{}", problem.diagnosis()),
+            SourceEvent::Ignored(_) => {}
+        }
+        Ok(())
     }
 
     fn show(&mut self, row: Row, args: &TailArgs) -> Fallible {

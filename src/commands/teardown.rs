@@ -9,7 +9,7 @@ use crate::config::{Outbox, Settings};
 use crate::database::catalog::history::ResumeVerdict;
 use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::catalog::slot::{self, SlotFacts};
-use crate::database::catalog::{Inspection, PublicationFacts};
+use crate::database::catalog::{Inspection, PublicationFacts, exposure, update_trigger};
 use crate::database::encoding::Schema;
 use crate::database::slot_admin::{inspect, lock, refuse, refuse_if, require_free};
 use crate::database::state::shard_layout::{self, ShardState};
@@ -125,7 +125,7 @@ impl TeardownArgs {
                 "nothing to tear down: there is no slot {name}, no checkpoint, and no publication that belongs to this \
                  outbox"
             )?;
-            return Ok(());
+            return remove_update_trigger(client, outbox, &database, out).await;
         }
         let keep_reason = other_use(client, &database, name).await?.or_else(|| {
             let PublicationFacts { owned, owner, .. } = database.publication.as_ref()?;
@@ -180,6 +180,7 @@ impl TeardownArgs {
         } else if let Some(publication) = &database.publication {
             drop_publication(client, publication, out).await?;
         }
+        remove_update_trigger(client, outbox, &database, out).await?;
         Ok(writeln!(
             out,
             "kept: the outbox table, and the schema walpost, which other relays and applications may use (to remove \
@@ -215,6 +216,30 @@ impl TeardownArgs {
         }
         let _ = receipts::forget(client, outbox_name, self.keep_mapping).await;
     }
+}
+
+/// Removes the trigger that reports updates from the tables that no other outbox serves. It does no harm, so a failure
+/// only prints the statements.
+async fn remove_update_trigger(
+    client: &Client,
+    outbox: &Outbox,
+    database: &Inspection,
+    out: &mut Console<'_>,
+) -> Fallible {
+    if database.schema != Schema::Usable {
+        return Ok(());
+    }
+    let oids = exposure::outbox_oids(outbox, database.table());
+    for step in update_trigger::removal(client, &outbox.postgres.publication, &oids).await? {
+        match steps::run(client, &step, None).await {
+            Ok(()) => writeln!(out, "{}: dropped", step.title)?,
+            Err(error) => {
+                let cause = error.source.as_db_error().map_or("the statement failed", |error| error.message());
+                writeln!(out, "{}: kept ({cause}); its owner can run this:\n{}", step.title, step.script())?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Without a relay, nothing creates daily partitions.

@@ -226,6 +226,13 @@ pub static SETTINGS: &[Setting] = &[
          less. Rows are still published only after their transaction has committed",
     )
     .default("true"),
+    Setting::new(
+        "postgres.update_trigger",
+        Kind::Switch(|c, on| c.postgres.update_trigger = on),
+        "Whether `walpost setup` gives each outbox the trigger by which a row is published as its transaction committed \
+         it. Without the trigger, a row is published as it was inserted",
+    )
+    .default("true"),
     failover::WAIT_UNTIL_VISIBLE,
     Setting::new(
         "kafka.brokers",

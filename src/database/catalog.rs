@@ -31,6 +31,7 @@ pub mod slot;
 pub mod subtransactions;
 pub(crate) mod synchronous;
 mod table;
+pub(crate) mod update_trigger;
 
 pub use fingerprint::read as fingerprint;
 pub use inspection::Inspection;

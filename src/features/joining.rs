@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::{ListedTable, Settings, TABLES_MAX, Table, TableOrigin, TableState};
 use crate::database::catalog::setup_plan::{WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry};
-use crate::database::catalog::{self, InspectedTable, PublicationFacts, TableFacts, columns};
+use crate::database::catalog::{self, InspectedTable, PublicationFacts, TableFacts, columns, update_trigger};
 use crate::database::rows::creation_time::created_at;
 use crate::database::rows::{order, selection};
 use crate::database::state::definition::{self, DefinitionWriter, JoinRecord};
@@ -391,6 +391,7 @@ impl Joining<'_> {
             filter.unwrap_or_default()
         ))
         .await?;
+        self.install_trigger().await?;
         // The interval needs a newer transaction id than the rows that were written before the lock. Otherwise, a recovery
         // would take them for history that has been updated since.
         let first_rows = query::write(client, "walpost.first_rows");
@@ -410,6 +411,19 @@ impl Joining<'_> {
             table_list::leave_rows(client, table, facts).await?;
         }
         Ok(self.copied.unwrap_or(0))
+    }
+
+    /// The table joins even without the trigger, of which the relay then warns.
+    async fn install_trigger(&self) -> Result<(), QueryError> {
+        if !self.table.postgres.update_trigger {
+            return Ok(());
+        }
+        let (session, step) =
+            (query::to(self.client, "create", "the trigger"), update_trigger::installation(&self.facts.table_name()));
+        if session.batch(&format!("SAVEPOINT update_trigger; {} RELEASE update_trigger", step.sql)).await.is_err() {
+            session.batch("ROLLBACK TO update_trigger; RELEASE update_trigger").await?;
+        }
+        Ok(())
     }
 
     fn require_decision(&self, has_left: bool) -> Result<(), JoinError> {

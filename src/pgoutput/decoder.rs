@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::logical::LogicalMessages;
+use super::merge::Merger;
 use super::parser::{self, Message, PgoutputError};
 use super::relations::Relations;
 use super::streamed::{HeldTransactions, StreamingFallbackReason};
@@ -109,7 +110,7 @@ pub enum StreamingQuestion {
 
 /// Decodes the messages of one replication connection. It cannot be reused for another connection, because the server
 /// sends all table definitions and uncommitted changes again.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Decoder {
     relations: Relations,
     /// The number of Relation messages so far.
@@ -131,6 +132,8 @@ pub struct Decoder {
     /// The remaining rows and the `Commit` of a streamed transaction that has committed.
     released: Option<(VecDeque<(u32, Row)>, SourceEvent)>,
     open_question: Option<StreamingQuestion>,
+    /// The rows of the current committed transaction, or None if each row is passed on as it was inserted.
+    merger: Option<Merger>,
 }
 
 impl Decoder {
@@ -149,6 +152,13 @@ impl Decoder {
     /// [`Decoder::next_released`].
     pub fn streaming(self, budget: usize) -> Self {
         Decoder { held: Some(HeldTransactions::new(budget)), ..self }
+    }
+
+    /// Applies the updates of each transaction to the rows that it has inserted, and holds about a quarter of
+    /// `window_bytes` for that. Before each call of [`Decoder::decode`], the caller must then exhaust
+    /// [`Decoder::next_released`].
+    pub fn merging(self, window_bytes: usize, publications: &[String]) -> Self {
+        Decoder { merger: Some(Merger::new(window_bytes / 4, publications)), ..self }
     }
 
     /// Returns whether the server is sending a block of a transaction that may not have committed.
@@ -182,9 +192,20 @@ impl Decoder {
         }
     }
 
-    /// Returns the next event of the streamed transaction whose `Begin` [`Decoder::decode`] has returned.
+    /// Returns the next held event of the transaction whose `Begin` [`Decoder::decode`] has returned.
     #[inline]
     pub fn next_released(&mut self) -> Option<SourceEvent> {
+        // A streamed transaction is already in memory, so all of it is merged before its first row leaves.
+        while let Some(event) = self.next_streamed() {
+            if let passed @ Some(_) = self.merged(event) {
+                return passed;
+            }
+        }
+        self.merger.as_mut()?.next()
+    }
+
+    #[inline]
+    fn next_streamed(&mut self) -> Option<SourceEvent> {
         let (rows, _) = self.released.as_mut()?;
         let is_undecided = matches!(self.open_question, Some(StreamingQuestion::RolledBack(_)));
         assert!(!is_undecided, "no row is released while its subtransaction may have been rolled back");
@@ -195,10 +216,18 @@ impl Decoder {
         Some(commit)
     }
 
+    #[inline]
+    fn merged(&mut self, event: SourceEvent) -> Option<SourceEvent> {
+        match &mut self.merger {
+            Some(merger) => merger.push(event),
+            None => Some(event),
+        }
+    }
+
     /// Decodes one XLogData payload.
     pub fn decode(&mut self, data: Bytes) -> Result<Decoded, DecodeError> {
         let mut decoded = Decoded::default();
-        decoded.event = self.event(data, &mut decoded)?;
+        decoded.event = self.event(data, &mut decoded)?.and_then(|event| self.merged(event));
         if decoded.question.is_some() {
             self.open_question = decoded.question.clone();
         }

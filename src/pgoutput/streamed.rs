@@ -14,6 +14,12 @@ use super::{Column, Relation, Row, Value};
 /// The approximate cost of an allocation or of an entry in a map, in bytes.
 const ENTRY_BYTES: usize = 64;
 
+/// Returns the memory that a held row takes.
+#[inline]
+pub(super) fn held_bytes(row: &Row) -> usize {
+    ENTRY_BYTES + size_of::<Row>() + row.frame.len() + row.values.len() * size_of::<Value>()
+}
+
 /// The reason why a streamed transaction has to be read with protocol version 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StreamingFallbackReason {
@@ -78,7 +84,7 @@ impl HeldTransactions {
 
     /// Holds a copy of the row. Its frame is a slice of the socket's buffer, all of which it would keep in memory.
     pub(super) fn hold(&mut self, xid: u32, written_by: u32, row: Row) -> Result<(), StreamingFallbackReason> {
-        let bytes = ENTRY_BYTES + size_of::<Row>() + row.frame.len() + row.values.len() * size_of::<Value>();
+        let bytes = held_bytes(&row);
         let xid =
             if injected_bug!(MixesStreamedTransactions) { *self.by_xid.keys().min().unwrap_or(&xid) } else { xid };
         self.charge(xid, bytes)?.rows.push((written_by, Row { frame: Bytes::copy_from_slice(&row.frame), ..row }));

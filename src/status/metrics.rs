@@ -327,9 +327,16 @@ impl Metrics {
             self.messages_failed.with_label_values(&[reason.as_str()]);
         }
         self.expect_retries(Target::Postgres, POSTGRES_RETRIES);
-        for kind in
-            ["update", "delete", "truncate", "message", "message_not_transactional", "stream_abort", "foreign_row"]
-        {
+        for kind in [
+            "update",
+            "delete",
+            "truncate",
+            "message",
+            "message_not_transactional",
+            "stream_abort",
+            "foreign_row",
+            "malformed_report",
+        ] {
             self.changes_ignored.with_label_values(&[kind]);
         }
         for outcome in ["committed", "rolled_back", "fallback"] {

@@ -33,6 +33,12 @@ label_enum! {
         AddedPartitions = "added_partitions",
         /// A topic in use has a single replica in a cluster of several brokers.
         SingleReplica = "single_replica",
+        /// A table lacks the trigger that reports updates, so its rows are published as they were inserted.
+        UnreportedUpdates = "unreported_updates",
+        /// A row was published without an update that its own transaction has made.
+        UnmergedUpdate = "unmerged_update",
+        /// A transaction has given a row that it inserted a key of another shard.
+        ChangedShard = "changed_shard",
     }
 }
 

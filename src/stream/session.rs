@@ -59,6 +59,7 @@ use handover::{DeliveryDoubt, SlotHandover};
 use lifecycle::close_gracefully;
 pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
 use metrics::PublishMetricsRecorder;
+pub(crate) use reporter::show_update_problem;
 use reporter::{ReadProgress, StateReporter};
 pub use reporter::{show_slot, slot_status};
 pub(crate) use tables::row_mapper::RowMapper;

@@ -13,4 +13,5 @@ mod refused;
 mod resets;
 mod several;
 mod shards;
+mod updated_rows;
 mod values;

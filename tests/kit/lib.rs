@@ -61,7 +61,7 @@ pub use read::ConsumedRecord;
 pub use run::{Process, free_port, log_tail, new_dir, unique};
 pub use skip::skip;
 pub use sql::{Sql, block_on, explain};
-pub use text_outbox::{EVENT_COLUMNS, ShortPayloadOutbox, unfollowed_rename};
+pub use text_outbox::{EVENT_COLUMNS, PUBLISHED_TABLES, ShortPayloadOutbox, unfollowed_rename};
 pub use verify::{ExpectedRecord, POLLER, PositionToken, RecordClassification, VerificationReport, Verifier, verify};
 pub use wait::{hold, pace, seconds, wait_count, wait_for, wait_some};
 pub use walpost::{CommandOutput, DoctorCheck, Walpost, WalpostCommand, walpost};

@@ -15,6 +15,10 @@ use super::walpost::{CommandOutput, WalpostCommand, walpost};
 pub const EVENT_COLUMNS: &str =
     "aggregate_id text default 'k', payload text, created_at timestamptz not null default now() - interval '30 days'";
 
+/// Counts the entries of all publications, apart from those for the reports of updates.
+pub const PUBLISHED_TABLES: &str =
+    "select count(*) from pg_publication_rel where prrelid::regclass::text <> 'walpost.updated_rows'";
+
 /// Returns the statements that rename a column of a table whose column numbers are not stored, as after release 0.8.0.
 /// walpost cannot follow that, so the table no longer matches its settings until the rename is undone.
 pub fn unfollowed_rename(table: &str, column: &str, new_name: &str) -> String {

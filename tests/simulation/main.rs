@@ -32,6 +32,7 @@ mod run;
 mod parked;
 mod sql;
 mod streaming;
+mod updates;
 mod visibility;
 mod walsender;
 mod window;

@@ -13,7 +13,8 @@ use walpost::units::Lsn;
 
 use crate::log::BEGINNING;
 use crate::rng::Rng;
-use crate::walsender::{cells, insert, message, put, table};
+use crate::updates::{changes, spoiling_update};
+use crate::walsender::{insert, message, put, table};
 use crate::world::WorldState;
 
 /// The value of `messages.prefix`.
@@ -25,7 +26,7 @@ const ABORTED_XIDS: u32 = 1_000;
 const SUBTRANSACTION_XIDS: u32 = 2_000;
 const RELEASED_XIDS: u32 = 4_000;
 /// No row has this id, so the simulated Kafka client reports a record that carries it.
-const ROLLED_BACK_ID: &str = "rolled-back";
+pub const ROLLED_BACK_ID: &str = "rolled-back";
 
 /// Returns whether a subtransaction was rolled back to its savepoint.
 pub fn is_rolled_back(xid: u32) -> bool {
@@ -214,10 +215,17 @@ impl OpenTransactionSender {
         } else {
             for row in rows {
                 let written_by = if row % 3 == 0 { RELEASED_XIDS + xid } else { xid };
-                let change = in_block(written_by, insert(cells(state, row), added_columns));
                 open.rows_sent += 1;
-                open.bytes_sent += change.len();
-                send(&change);
+                for change in changes(state, row, added_columns) {
+                    let change = in_block(written_by, change);
+                    open.bytes_sent += change.len();
+                    send(&change);
+                }
+                if row % 4 == 2 {
+                    for change in spoiling_update(state, row, added_columns) {
+                        send(&in_block(SUBTRANSACTION_XIDS + xid, change));
+                    }
+                }
             }
         }
         match hazard {

@@ -16,9 +16,10 @@ use std::time::Duration;
 
 use crate::log::{CommittedTransaction, RowId, RowKind};
 use crate::streaming::OpenTransactionSender;
+use crate::updates::changes;
 use crate::world::{PostgresStatus, SharedWorld, WorldState};
 
-const TABLE: u32 = 16_400;
+pub const TABLE: u32 = 16_400;
 /// The initial value of the server's clock. It is far from the real time, so the duration of a run has no effect.
 const CLOCK_START_MICROS: i64 = 4_000_000_000_000_000;
 const BACKLOG_MICROS: i64 = 10_000_000;
@@ -238,7 +239,9 @@ impl Walsender {
                 let keepalive = self.keepalive(state, false);
                 out.extend(keepalive);
             }
-            put(&mut out, now, at, &insert(cells(state, row), added_columns));
+            for change in changes(state, row, added_columns) {
+                put(&mut out, now, at, &change);
+            }
         }
         put(&mut out, now, end_lsn, &encode::commit(commit_lsn.0, end_lsn.0, committed));
         Some(self.transaction_sent(state, end_lsn, out))

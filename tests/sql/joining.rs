@@ -59,7 +59,7 @@ async fn a_new_table_brings_each_unmarked_row_once_and_holds_the_horizon_back() 
 
     assert_eq!(outbox.record().await.horizon, Some(oldest_writer.parse().unwrap()));
     assert_eq!(outbox.list("SELECT unnest(undecided) FROM walpost.table_lists", &[]).await, "");
-    let published = "SELECT schemaname FROM pg_publication_tables ORDER BY 1";
+    let published = "SELECT schemaname FROM pg_publication_tables WHERE tablename <> 'updated_rows' ORDER BY 1";
     assert_eq!(outbox.list(published, &[]).await, "tenant_a tenant_b");
     assert_eq!(outbox.list("SELECT count(*) FROM walpost.joining_rows", &[]).await, "0");
     bystander.batch_execute("ROLLBACK").await.unwrap();

@@ -9,10 +9,11 @@ use super::{
     CheckResult, CheckSeverity, ServerCheckResults, Subject, after_publish, failover, leader, list, neighbors,
     partitions, publication, random_ids, rights, scheduled, server, slot, table, take_over,
 };
-use crate::config::{Settings, StoredSettingsUse, Table};
+use crate::config::{Settings, StoredSettingsUse, Table, TableState};
 use crate::database::catalog::columns::{self, ColumnsError};
 use crate::database::catalog::server::{PhysicalReplica, RoleFacts, ServerFacts};
-use crate::database::catalog::{self, Inspection};
+use crate::database::catalog::update_trigger::{MissingReports, PUBLISHED_AS_INSERTED};
+use crate::database::catalog::{self, Inspection, TableFacts};
 use crate::database::encoding::Schema;
 use crate::database::state::{self, definition, pre_slot_rows};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -136,7 +137,25 @@ impl Round<'_> {
         }
         self.checks.extend(scheduled::checks(session, table, facts).await?);
         self.checks.extend(random_ids::checks(session, table, facts).await?);
-        self.checks.extend(table::updates(table, facts, catalog::row_activity(session, facts.oid).await?));
+        self.check_update_trigger(facts).await
+    }
+
+    /// Before the first setup, other checks ask for that command.
+    async fn check_update_trigger(&mut self, facts: &TableFacts) -> Result<(), QueryError> {
+        const CHECK: &str = "table.updates";
+        let Round { session, table, inspection, .. } = *self;
+        if inspection.publication.is_none() || !inspection.schema.is_set_up() || !table.postgres.update_trigger {
+            return Ok(());
+        }
+        let served = table.outbox.list.tables().iter().filter(|it| it.state == TableState::Served);
+        let of_entry = Vec::from_iter(served.filter(|it| it.entry == table.listed.entry));
+        let oids = Vec::from_iter(of_entry.iter().map(|it| it.oid_or(facts.oid)));
+        let name_of =
+            |oid| of_entry.iter().find(|it| it.oid == oid).map_or_else(|| facts.sql(), |it| it.name.to_string());
+        self.checks.push(match MissingReports::read(session, table, &oids).await?.diagnosis(table, name_of) {
+            Some(missing) => CheckResult::of(CheckSeverity::Fail, CHECK, PUBLISHED_AS_INSERTED, missing),
+            None => CheckResult::ok(CHECK, "each row is published as its transaction committed it"),
+        });
         Ok(())
     }
 

@@ -67,21 +67,6 @@ pub(crate) fn checks(
     checks
 }
 
-/// Warns about updates, which walpost does not publish. A table with a published mark is expected to have one update
-/// for each row.
-pub(crate) fn updates(table: &Table, facts: &TableFacts, (inserted, updated): (i64, i64)) -> Option<CheckResult> {
-    let has_mark = columns::mapping(table, facts).is_ok_and(|mapping| mapping.mark().is_some());
-    (updated > if has_mark { inserted + inserted / 2 } else { 0 }).then(|| {
-        CheckResult::warn(
-            "table.updates",
-            format!("the statistics of {} show {updated} updates for {inserted} inserts", facts.sql()),
-            "walpost publishes a row as it was inserted, even if the same transaction updates it",
-            "make the application insert each event in its final form, which `walpost setup --install \
-             reject-updates` enforces; no action is needed if the updates do not change the event's columns",
-        )
-    })
-}
-
 /// Warns about message ids that a promoted standby can assign again.
 pub(crate) fn reusable_ids(table: &Table, facts: &TableFacts) -> Option<CheckResult> {
     let mapping = columns::mapping(table, facts).ok()?;

@@ -2,7 +2,7 @@
 
 use super::{Setup, SetupArgs, step_failed_with};
 use crate::config::{Outbox, Preset, Table};
-use crate::database::catalog::setup_plan::{self, SetupObjectKind, SetupStep, update_trigger};
+use crate::database::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
 use crate::database::catalog::{self, TableFacts, columns};
 use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
@@ -19,8 +19,6 @@ pub enum OptionalObject {
     Emit,
     /// A constraint on the outbox table that rejects payloads larger than 900,000 bytes
     PayloadLimit,
-    /// A trigger on an existing outbox table that rejects a change of an event in the transaction that inserted it
-    RejectUpdates,
     /// A second table, named like the outbox plus _scheduled, whose rows are published when they are due
     Scheduled,
 }
@@ -60,11 +58,6 @@ impl OptionalObject {
                 step("function walpost.emit()", sql.replace("'message_prefix'", &quote_literal(prefix)))
             }
             (OptionalObject::Scheduled, _) => unreachable!("scheduled events have a plan of their own"),
-            (OptionalObject::RejectUpdates, _) => {
-                let lock = setup_plan::lock_briefly(table, "SHARE ROW EXCLUSIVE");
-                let sql = lock + &update_trigger::creation(settings, facts, name)?;
-                step("trigger walpost_reject_update", sql).map(SetupStep::in_transaction)
-            }
             (OptionalObject::PayloadLimit, _) => {
                 let Some(payload) = mapping.column(Field::Payload).and_then(|index| facts.columns.get(index)) else {
                     return refuse(
@@ -94,7 +87,7 @@ impl Setup<'_> {
         if outbox.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
             return refuse(
                 "--install applies to one table, but postgres.table is a pattern",
-                "add the statements of the scripts 120 to 122 in sql/ to your migration",
+                "add the statements of the scripts 120 and 121 in sql/ to your migration",
             );
         }
         // With --print, the table may exist only in the script.
@@ -118,7 +111,7 @@ impl Setup<'_> {
                             "-- A relay refuses to stream until a superuser has run sql/124_emit_rights.sql."
                         )?;
                     }
-                    OptionalObject::PayloadLimit | OptionalObject::RejectUpdates | OptionalObject::Scheduled => {}
+                    OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
                 }
                 continue;
             }
@@ -143,10 +136,7 @@ impl Setup<'_> {
                      walpost.record() need USAGE; run GRANT USAGE ON SEQUENCE ... TO your_application as their owner"
                 )?
             }
-            OptionalObject::Record
-            | OptionalObject::PayloadLimit
-            | OptionalObject::RejectUpdates
-            | OptionalObject::Scheduled => {}
+            OptionalObject::Record | OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
             OptionalObject::Emit => {
                 let flush = if catalog::server_version(client).await? >= 170_000 { ", boolean" } else { "" };
                 match client.batch_execute(include_str!("../../../sql/124_emit_rights.sql")).await {

@@ -7,7 +7,7 @@ use super::print::comment;
 use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
 use crate::config::{Outbox, Preset, Settings, Table};
 use crate::database::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
-use crate::database::catalog::{self, COLUMN_LISTS, TableFacts, columns, exposure};
+use crate::database::catalog::{self, COLUMN_LISTS, TableFacts, columns, exposure, update_trigger};
 use crate::failure::Fallible;
 use crate::features::recovery::new_tables;
 use crate::names::{TablePattern, quote_ident, quote_literal};
@@ -29,6 +29,7 @@ impl SetupArgs {
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
             step.sql = block(statement!(setup, publication_if_missing), outbox, &[("creation", &step.sql)]);
         }
+        steps.extend(settings.postgres.update_trigger.then(|| update_trigger::entry(&settings.postgres.publication)));
         let mut tables = Vec::new();
         for table in outbox.tables().iter().filter(|table| !table.is_pattern_match()) {
             let name = TablePattern::parse(&table.own.name)?.literal();
@@ -73,12 +74,16 @@ impl SetupArgs {
             step.sql = block(statement!(setup, entry_if_missing), table, &words);
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Table) {
-            // The script has created the schema walpost. With the function in it, dropping the table and that schema
-            // leaves nothing that would keep the application's schema dump from loading.
-            let own_function = setup_plan::update_trigger::function(&facts.table_name());
-            let table_sql = step.sql.replace(&own_function, "walpost.reject_update");
-            let creation = format!("{table_sql}\n{}", new_tables::note_statement(table, &name));
+            let creation = format!("{}\n{}", step.sql, new_tables::note_statement(table, &name));
             step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
+        }
+        if table.postgres.update_trigger {
+            // The script creates the schema walpost. With the function in it, dropping a created table and that schema
+            // leaves nothing that would keep the application's schema dump from loading.
+            steps.push(match self.create_table {
+                true => update_trigger::installation_with(&facts.table_name(), "walpost.report_update"),
+                false => update_trigger::installation(&facts.table_name()),
+            });
         }
         let title = format!("no role reads events that {name} hides from it");
         let closing = SetupStep::todo(SetupObjectKind::Piece, title, exposure::close_existing_tables(&name));

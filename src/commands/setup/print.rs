@@ -3,11 +3,11 @@
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use super::{Setup, SetupArgs};
+use super::{Setup, SetupArgs, updates};
 use crate::config::{ListedTable, Outbox, Settings, Table, TableState};
-use crate::database::catalog::PublicationFacts;
 use crate::database::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
+use crate::database::catalog::{PublicationFacts, TableFacts};
 use crate::database::slot_admin::inspect_table;
 use crate::failure::Fallible;
 use crate::names::{TableName, TablePattern, quote_literal};
@@ -30,8 +30,26 @@ impl Setup<'_> {
             // The shared steps create the publication.
             database.publication.get_or_insert_with(|| PublicationFacts::empty(&table.postgres.publication));
             let wanted = self.args.wanted_in_script(table, &database.table_name);
-            add_steps(&mut plan, SetupArgs::plan_wanted(table, wanted, &database.present())?);
+            add_steps(&mut plan, SetupArgs::plan_wanted(table, wanted, &database.present())?.steps);
         }
+        // The steps above may create the publication or a table, which then needs these steps too.
+        let creates = |kind| plan.steps.iter().any(|step| step.kind == kind && !step.done);
+        let mut steps = self.missing_update_steps(outbox).await?.0;
+        if creates(SetupObjectKind::Publication) || creates(SetupObjectKind::Table) {
+            let mut tables = Vec::new();
+            for table in outbox.tables().iter().filter(|table| !table.is_pattern_match()) {
+                let database = inspect_table(self.client, table).await?;
+                tables.push(
+                    database.table().map_or_else(
+                        || in_schema(&database.table_name, &database.current_schema),
+                        TableFacts::table_name,
+                    ),
+                );
+            }
+            let missing = std::mem::replace(&mut steps, updates::all_steps(outbox, &tables));
+            steps.extend(missing.into_iter().filter(|step| !steps.contains(step)).collect::<Vec<_>>());
+        }
+        add_steps(&mut plan, steps);
         comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
         self.args.write_plan(&plan, self.out)
     }
@@ -52,9 +70,11 @@ impl SetupArgs {
             let present = CurrentState { publication: Some(&publication), ..empty.clone() };
             add_steps(
                 &mut plan,
-                setup_plan::plan(&self.wanted_in_script(&outbox.for_table(table), &table.name), &present),
+                setup_plan::plan(&self.wanted_in_script(&outbox.for_table(table), &table.name), &present).steps,
             );
         }
+        let named = outbox.list.entries().iter().filter_map(|entry| entry.pattern.exact());
+        add_steps(&mut plan, updates::all_steps(outbox, &Vec::from_iter(named.map(|name| in_schema(name, "public")))));
         self.write_plan(&plan, out)
     }
 
@@ -86,10 +106,13 @@ fn added_separately(outbox: &Outbox) -> &[Arc<ListedTable>] {
     if outbox.kind().requires_its_table() { &[] } else { outbox.list.tables() }
 }
 
-fn add_steps(plan: &mut SetupPlan, of_table: SetupPlan) {
-    plan.steps.extend(
-        of_table.steps.into_iter().filter(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot)),
-    );
+fn in_schema(table: &TableName, default: &str) -> TableName {
+    TableName::qualified(table.schema.as_deref().unwrap_or(default), &table.name)
+}
+
+fn add_steps(plan: &mut SetupPlan, steps: Vec<SetupStep>) {
+    plan.steps
+        .extend(steps.into_iter().filter(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot)));
     plan.steps.sort_by_key(|step| step.kind == SetupObjectKind::Slot);
 }
 

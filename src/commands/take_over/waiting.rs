@@ -90,6 +90,7 @@ impl<'a> WaitingEvents<'a> {
                 publications: &publications,
                 tables: wanted.iter().filter(|table| is_waiting(table.facts.oid)).collect(),
                 messages: outbox.messages.prefix.as_deref().filter(|_| is_waiting(MESSAGES_OID)),
+                window_bytes: outbox.window.bytes,
                 from,
                 to,
             };
@@ -132,8 +133,15 @@ impl<'a> WaitingEvents<'a> {
         ends.insert(MESSAGES_OID, from);
         if from < start {
             let publications = std::slice::from_ref(&self.outbox.postgres.publication);
-            let own =
-                SlotSection { slot, publications, tables: wanted.iter().collect(), messages: None, from, to: start };
+            let own = SlotSection {
+                slot,
+                publications,
+                tables: wanted.iter().collect(),
+                messages: None,
+                window_bytes: self.outbox.window.bytes,
+                from,
+                to: start,
+            };
             ends.extend(self.first_rows(&own, wanted.len()).await.map_err(|error| failed(slot, error))?);
         }
         Ok(ends)
@@ -216,7 +224,15 @@ impl<'a> WaitingEvents<'a> {
         let mut publications = section.publications.to_vec();
         while !publications.is_empty() {
             let (tables, to) = (tables.clone(), section.from);
-            let older = SlotSection { slot: &other, publications: &publications, tables, messages: None, from, to };
+            let older = SlotSection {
+                slot: &other,
+                publications: &publications,
+                tables,
+                messages: None,
+                window_bytes: section.window_bytes,
+                from,
+                to,
+            };
             match self.first_rows(&older, 1).await {
                 Ok(found) if found.is_empty() => break,
                 Ok(_) => {

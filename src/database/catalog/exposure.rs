@@ -46,7 +46,8 @@ pub(crate) fn outbox_oids(outbox: &Outbox, first: Option<&TableFacts>) -> Vec<u3
 
 /// Returns a block that closes the tables of a new schema `walpost`. It does nothing once a slot has been set up.
 pub(super) fn close_new_schema() -> String {
-    let surplus = fill(statement!(exposure, of_new_tables), &[("is_new", statement!(exposure, is_store))]);
+    let is_new = format!("({} OR c.oid = 'walpost.updated_rows'::regclass)", statement!(exposure, is_store));
+    let surplus = fill(statement!(exposure, of_new_tables), &[("is_new", &is_new)]);
     revoke_if("NOT EXISTS (SELECT FROM walpost.checkpoint)", &surplus)
 }
 

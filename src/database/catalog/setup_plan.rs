@@ -13,7 +13,6 @@ use crate::sql::{block, fill, without_comments};
 pub(crate) mod day_routines;
 mod grants;
 pub(crate) mod ring;
-pub(crate) mod update_trigger;
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
 /// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
@@ -254,11 +253,7 @@ fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -
         // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
         let unguarded = Vec::from_iter(table_file(preset).lines().filter(|line| !line.contains("$index$")));
         let file = unguarded.join("\n").replace("IF NOT EXISTS outbox_recent_rows ", "");
-        let words = [
-            ("outbox_messages", &*table),
-            ("table_text", &quote_literal(&table)),
-            (update_trigger::FUNCTION, &update_trigger::function(name)),
-        ];
+        let words = [("outbox_messages", &*table), ("table_text", &quote_literal(&table))];
         vec![fill(&file.replace("'outbox_messages'", "table_text"), &words)]
     };
     if let Some(mark) = wanted.grant_update.iter().flatten().find(|mark| !preset_table(preset).has_column(mark)) {

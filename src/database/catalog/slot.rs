@@ -11,6 +11,7 @@ use serde::Deserialize;
 use crate::failure::{Failure, FailureKind};
 use crate::names::quote_ident;
 use crate::postgres::{Client, QueryError, query};
+use crate::sql::fill;
 use crate::units::{Lsn, human_estimate};
 
 /// The first Postgres version that synchronizes failover slots to standby servers.
@@ -306,7 +307,7 @@ pub async fn readers_of_publication(client: &Client, name: &str, publication: &s
 /// Counts the rows that the slot has yet to send. Returns `None` if that fails or takes more than a few seconds.
 pub async fn waiting_rows(client: &Client, name: &str, publication: &str) -> Option<i64> {
     let limit = "SET LOCAL statement_timeout = '5s'";
-    let statement = statement!(slot, waiting_rows);
+    let statement = &fill(statement!(slot, waiting_rows), &[("reports_oid", statement!(update_trigger, oid))]);
     query::read(client, name).one_with(limit, statement, &[&name, &quote_ident(publication)]).await.ok()
 }
 

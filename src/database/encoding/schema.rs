@@ -29,6 +29,7 @@ const ADDED_BY_FORMAT_7: &[WantedTable] = &[
     ("checkpoint", "server_started_at rewound_at", ""),
     ("topics", "", READ_AND_WRITE),
     ("columns", "", READ_AND_WRITE),
+    ("updated_rows", "", ""),
 ];
 
 /// The state of the schema `walpost`, for the role that has read it.

@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use crate::database::catalog::setup_plan::{
     SetupObjectKind, SetupStep, WAIT_FOR_VACUUM, filter_clause, lock_briefly, table_entry,
 };
-use crate::database::catalog::{TableFacts, fingerprint};
+use crate::database::catalog::{TableFacts, fingerprint, update_trigger};
 use crate::failure::{Failure, FailureKind};
 use crate::names::quote_ident;
 use crate::postgres::{Client, Transaction, grants_command, query};
@@ -60,7 +60,12 @@ pub async fn run(client: &Client, step: &SetupStep, follow: Option<FingerprintUp
     attempt(client, step, follow).await
 }
 
-async fn attempt(client: &Client, step: &SetupStep, follow: Option<FingerprintUpdate<'_>>) -> Result<(), StepError> {
+/// Runs the statements of a step once.
+pub(crate) async fn attempt(
+    client: &Client,
+    step: &SetupStep,
+    follow: Option<FingerprintUpdate<'_>>,
+) -> Result<(), StepError> {
     let failed = |source| failed(step.kind, &step.title, source);
     let transaction = Transaction::begin(client, WAIT_FOR_VACUUM).await.map_err(failed)?;
     client.batch_execute(&step.sql).await.map_err(failed)?;
@@ -104,7 +109,10 @@ impl<'a> RowFilterSwitch<'a> {
         let entry = table_entry(&self.table.sql(), self.columns, follow.version);
         let filter = row_filter.map(filter_clause).unwrap_or_default();
         let name = quote_ident(follow.publication);
-        let alter = format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}");
+        let alter = update_trigger::keeping_entry(
+            follow.publication,
+            &format!("ALTER PUBLICATION {name} SET TABLE {entry}{filter}"),
+        );
         self.client.batch_execute(&alter).await.map_err(Self::failed)?;
         follow.run(self.client).await.map_err(Self::failed)
     }

@@ -289,6 +289,7 @@ impl Recovery<'_> {
             publications: std::slice::from_ref(&self.outbox.postgres.publication),
             tables: tables.iter().collect(),
             messages: None,
+            window_bytes: self.outbox.window.bytes,
             from: Lsn(kept.from),
             to: Lsn(kept.to),
         }

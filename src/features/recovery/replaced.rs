@@ -5,7 +5,7 @@ use super::{OperatorChoices, Recovery, RecoveryKind};
 use crate::config::{ListedTable, Outbox, Table, TableOrigin, TableState};
 use crate::database::catalog::history::ResumeVerdict;
 use crate::database::catalog::setup_plan::{SetupObjectKind, SetupStep, filter_clause, lock_briefly};
-use crate::database::catalog::{self, Inspection, PublishedTable};
+use crate::database::catalog::{self, Inspection, PublishedTable, update_trigger};
 use crate::database::slot_admin::inspect;
 use crate::database::state::table_list::{RowRange, Watches};
 use crate::database::state::{shard_layout, steps};
@@ -115,8 +115,14 @@ impl Recovery<'_> {
         publication.in_itself = true;
         publication.published =
             vec![PublishedTable { schema: table.schema.clone(), name: table.name.clone(), columns: None, row_filter }];
-        let action = if has_old_entry { "SET" } else { "ADD" };
-        let add = format!("{}ALTER PUBLICATION {name} {action} TABLE {sql}{filter}", lock_briefly(&sql, "SHARE"));
+        let alter = match has_old_entry {
+            true => update_trigger::keeping_entry(
+                &publication.name,
+                &format!("ALTER PUBLICATION {name} SET TABLE {sql}{filter}"),
+            ),
+            false => format!("ALTER PUBLICATION {name} ADD TABLE {sql}{filter}"),
+        };
+        let add = lock_briefly(&sql, "SHARE") + &alter;
         Ok(Some(SetupStep::todo(
             SetupObjectKind::Publication,
             format!("the entry for {sql} in publication {name}"),
@@ -131,6 +137,12 @@ impl Recovery<'_> {
             && let Some(step) = self.assume_published(&mut database).await?
         {
             steps::run(&self.control, &step, None).await?;
+        }
+        if self.outbox.postgres.update_trigger
+            && let Some(table) = database.table()
+        {
+            // The relay warns if this role may not install the trigger.
+            let _ = steps::attempt(&self.control, &update_trigger::installation(&table.table_name()), None).await;
         }
         Ok(())
     }

@@ -42,6 +42,8 @@ pub(crate) struct SlotSection<'a> {
     pub tables: Vec<&'a WantedTable>,
     /// The prefix of the logical messages that are read too.
     pub messages: Option<&'a str>,
+    /// The setting `window.bytes`.
+    pub window_bytes: usize,
     /// Transactions are read if they committed at or after `from`, which is not before the slot's position, and before
     /// `to`.
     pub from: Lsn,
@@ -105,7 +107,7 @@ impl<'a> CopiedSlot<'a> {
         };
         Ok(CopiedSlot {
             stream: open.await.map_err(Box::new)?,
-            decoder: Decoder::with_messages(section.messages),
+            decoder: Decoder::with_messages(section.messages).merging(section.window_bytes, section.publications),
             selector: RowSelector::new(section.tables.clone(), section.publications),
             to: section.to,
             is_in_transaction: false,
@@ -124,6 +126,11 @@ impl<'a> CopiedSlot<'a> {
         loop {
             let mut events = Vec::new();
             while !self.is_at_end && events.len() < BATCH_FRAMES {
+                if let Some(event) = self.decoder.next_released() {
+                    self.is_in_transaction = !matches!(event, SourceEvent::Commit { .. });
+                    events.push(event);
+                    continue;
+                }
                 let frame = match self.stream.next() {
                     Err(error @ StreamError::Server(_)) => {
                         self.error = Some(error);
@@ -226,7 +233,10 @@ impl<'a> CopiedSlot<'a> {
                             return Ok(());
                         }
                     }
-                    SourceEvent::Commit { .. } | SourceEvent::Ignored(_) => {}
+                    SourceEvent::Commit { .. }
+                    | SourceEvent::Skipped(_)
+                    | SourceEvent::UpdateProblem(_)
+                    | SourceEvent::Ignored(_) => {}
                 }
             }
         }

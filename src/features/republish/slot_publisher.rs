@@ -23,7 +23,7 @@ use crate::postgres::{Client, QueryError};
 use crate::status::Telemetry;
 use crate::stream::publisher::{Publisher, PublisherMode, RowSource};
 use crate::stream::session::metrics::PublishMetricsRecorder;
-use crate::stream::session::{KnownTables, RowMapper, StreamPublisher};
+use crate::stream::session::{KnownTables, RowMapper, StreamPublisher, show_update_problem};
 use crate::stream::window::gate::RecordGate;
 use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
 use crate::units::{Lsn, counted};
@@ -104,6 +104,8 @@ impl SlotPublisher<'_> {
                         mapper.publish(&row, next_row, &mut publisher, now);
                         next_row.ordinal += 1;
                     }
+                    SourceEvent::Skipped(positions) => next_row.ordinal += positions,
+                    SourceEvent::UpdateProblem(problem) => show_update_problem(telemetry, &problem),
                     SourceEvent::Commit { end_lsn, .. } => publisher.commit(end_lsn),
                     SourceEvent::Ignored(_) => {}
                 }

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-/// The remedy for an invalid value. An UPDATE alone does not help, because walpost keeps the row as it was inserted.
+/// The remedy for an invalid value. An UPDATE alone does not help, because walpost keeps the row as it was committed.
 const REPLACE_ROW: &str = "insert a corrected row (if it is parked, follow walpost parked list instead)";
 /// The remedy for an invalid value if the row will be read from the table again.
 const CORRECT_VALUE: &str = "correct the value";

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::column_watch::{self, WatchedColumns};
 use crate::config::{AfterPublish, Outbox, Table, TableState};
+use crate::database::catalog::update_trigger::{MissingReports, PUBLISHED_AS_INSERTED};
 use crate::database::catalog::{self, InspectedTable, RelationKind, TableFacts, columns};
 use crate::database::state::interval;
 use crate::features::predecessor::poller::{MarkProbe, still_running};
@@ -17,11 +18,14 @@ use crate::stream::window::receipts::ReceiptPolicy;
 
 /// The interval between polls. Each poll inspects one table, so the cost does not depend on the number of tables.
 const POLL_EVERY: Duration = Duration::from_secs(4);
+/// The triggers of all tables are checked at this interval, and at each poll while one is missing.
+const CHECK_TRIGGERS_EVERY: Duration = Duration::from_secs(60);
 
 /// Watches the tables of one session, in round-robin order.
 pub(crate) struct TableWatch {
     tables: Vec<WatchedTable>,
     next_poll: Instant,
+    next_trigger_check: Instant,
     telemetry: Arc<Telemetry>,
     /// The number of rows that all tables had received at the previous call of [`TableWatch::may_have_new_events`].
     inserted_rows: Option<i64>,
@@ -41,7 +45,6 @@ struct WatchedTable {
     updates: Option<i64>,
     /// The partitions that existed before they were attached, or None before the first poll.
     attached: Option<Vec<u32>>,
-    has_warned_of_updates: bool,
 }
 
 impl TableWatch {
@@ -51,7 +54,9 @@ impl TableWatch {
         policies: &[Arc<ReceiptPolicy>],
         telemetry: Arc<Telemetry>,
     ) -> TableWatch {
-        let mut watch = TableWatch { tables: Vec::new(), next_poll: Instant::now(), telemetry, inserted_rows: None };
+        let now = Instant::now();
+        let mut watch =
+            TableWatch { tables: Vec::new(), next_poll: now, next_trigger_check: now, telemetry, inserted_rows: None };
         watch.update(outbox, tables, policies);
         watch
     }
@@ -71,7 +76,6 @@ impl TableWatch {
                 policy: policies.get(index).cloned(),
                 updates: None,
                 attached: None,
-                has_warned_of_updates: false,
             }
         }));
     }
@@ -121,19 +125,33 @@ impl TableWatch {
 
     pub(super) async fn poll(&mut self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
         let Some(table) = self.tables.first_mut().filter(|_| Instant::now() >= self.next_poll) else { return Ok(()) };
-        table.check_updates(client, &self.telemetry).await?;
+        table.check_marks(client, &self.telemetry).await?;
         if table.kind == RelationKind::Partitioned {
             table.check_partitions(client, outbox.postgres.outbox_name()).await?;
         }
-
+        if Instant::now() >= self.next_trigger_check {
+            self.check_triggers(client, outbox).await?;
+        }
         self.tables.rotate_left(1);
         self.next_poll = Instant::now() + POLL_EVERY;
+        Ok(())
+    }
+
+    async fn check_triggers(&mut self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
+        let names = BTreeMap::from_iter(self.tables.iter().map(|table| (table.oid, &table.name)));
+        let missing = MissingReports::read(client, outbox, &Vec::from_iter(names.keys().copied())).await?;
+        let mut problem = missing.diagnosis(outbox, |oid| names[&oid].clone());
+        match &mut problem {
+            Some(problem) => problem.reason += &format!(", so {PUBLISHED_AS_INSERTED}"),
+            None => self.next_trigger_check = Instant::now() + CHECK_TRIGGERS_EVERY,
+        }
+        self.telemetry.set_warning(WarningKind::UnreportedUpdates, problem);
         Ok(())
     }
 }
 
 impl WatchedTable {
-    async fn check_updates(&mut self, client: &Client, telemetry: &Telemetry) -> Result<(), QueryError> {
+    async fn check_marks(&mut self, client: &Client, telemetry: &Telemetry) -> Result<(), QueryError> {
         let (inserted, updated) = catalog::row_activity(client, self.oid).await?;
         let is_first = self.updates.is_none();
         let before = self.updates.replace(updated).unwrap_or(updated);
@@ -142,18 +160,12 @@ impl WatchedTable {
         if let Some(marks) = &mut self.marks {
             if is_first {
                 marks.skip_existing(client).await?;
-            } else if is_updated && marks.look(client).await == Some(true) {
-                telemetry.warn(WarningKind::PollingRelay, &still_running(&self.name));
-                return Ok(());
+            } else if is_updated {
+                match marks.look(client).await {
+                    Some(true) => telemetry.warn(WarningKind::PollingRelay, &still_running(&self.name)),
+                    _ => tracing::debug!("rows of {} are updated, but no polling relay has marked one", self.name),
+                }
             }
-        }
-        if is_updated && !std::mem::replace(&mut self.has_warned_of_updates, true) {
-            tracing::warn!(
-                "rows of {} are being updated. walpost publishes each row as it was inserted, even if the same \
-                 transaction updates it, and does not send a row again if its mark is removed; `walpost replay` does. \
-                 Only a row that waits for its due time is read again",
-                self.name
-            );
         }
         Ok(())
     }

@@ -19,7 +19,9 @@ pub enum PgoutputMode {
 
 impl PgoutputMode {
     pub(super) fn decoder(self, settings: &Settings) -> Decoder {
-        let decoder = Decoder::with_messages(settings.messages.prefix.as_deref());
+        let publication = std::slice::from_ref(&settings.postgres.publication);
+        let decoder =
+            Decoder::with_messages(settings.messages.prefix.as_deref()).merging(settings.window.bytes, publication);
         if self == PgoutputMode::Streaming { decoder.streaming(settings.window.bytes / 4) } else { decoder }
     }
 }

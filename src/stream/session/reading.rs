@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::pause::ReadPause;
 use super::switching::CAUGHT_UP_WITHIN;
-use super::{RowKind, Session, SessionError};
+use super::{RowKind, Session, SessionError, show_update_problem};
 use crate::names::TableName;
 use crate::parking::queues::StreamPosition;
 use crate::pgoutput::decoder::{DecodeError, Decoded, StreamedTransactionEnd, StreamingQuestion};
@@ -181,6 +181,13 @@ impl<S: Transport> Session<'_, S> {
                 self.read_state.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
             SourceEvent::Row(row) => self.on_row(row, now)?,
+            SourceEvent::Skipped(positions) => {
+                if let Some(position) = self.next_position()? {
+                    let ordinal = position.ordinal + positions;
+                    self.read_state.next_row = Some(StreamPosition { ordinal, ..position });
+                }
+            }
+            SourceEvent::UpdateProblem(problem) => show_update_problem(self.telemetry, &problem),
             SourceEvent::Commit { end_lsn, .. } => {
                 self.read_state.next_row = None;
                 self.read_state.advance(end_lsn);
@@ -200,9 +207,10 @@ impl<S: Transport> Session<'_, S> {
         Ok(())
     }
 
-    fn on_row(&mut self, row: Row, now: Instant) -> Result<(), SessionError> {
-        debug_assert!(!self.decoder.is_in_block(), "no row is published before its transaction has committed");
-        let Some(position) = self.read_state.next_row else { return Ok(()) };
+    /// Returns the position of the next row. At the first one, it checks that the transaction is no namesake from another
+    /// history of the WAL.
+    fn next_position(&mut self) -> Result<Option<StreamPosition>, SessionError> {
+        let Some(position) = self.read_state.next_row else { return Ok(None) };
         if position.ordinal == 0
             && let Some(commit_time) = self.server.commit_time
         {
@@ -211,6 +219,12 @@ impl<S: Transport> Session<'_, S> {
                 return Err(SessionError::OtherHistory(position.commit_lsn));
             }
         }
+        Ok(Some(position))
+    }
+
+    fn on_row(&mut self, row: Row, now: Instant) -> Result<(), SessionError> {
+        debug_assert!(!self.decoder.is_in_block(), "no row is published before its transaction has committed");
+        let Some(position) = self.next_position()? else { return Ok(()) };
         let known = &self.mapper.mappings.known;
         let kind = known.kind_of(&row.relation);
         if let Some(request) = request_for(kind, &row) {

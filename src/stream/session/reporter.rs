@@ -9,6 +9,8 @@ use super::pause::ReadPause;
 use crate::database::catalog::slot::SlotFacts;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::Ticket;
+use crate::pgoutput::merge::{UpdateProblem, UpdateProblemKind};
+use crate::status::WarningKind;
 use crate::status::{ConnectionStatus, SlotStatus, State, Target, Telemetry, WalStatus, human_bytes};
 use crate::stream::publisher::TOPIC_PATIENCE;
 use crate::stream::session::condition::{self, OldestRecord, STALLED_AFTER, SessionFacts, UnreadCause};
@@ -189,6 +191,17 @@ impl StateReporter {
                  limit is disk space (max_slot_wal_keep_size is -1)"
             ),
         }
+    }
+}
+
+/// Each transaction whose record may be wrong is logged. A change of the shard may be routine, so it is logged only once.
+pub(crate) fn show_update_problem(telemetry: &Telemetry, problem: &UpdateProblem) {
+    let diagnosis = problem.diagnosis();
+    if problem.kind == UpdateProblemKind::OtherShard {
+        telemetry.warn(WarningKind::ChangedShard, &diagnosis);
+    } else {
+        telemetry.show_warning(WarningKind::UnmergedUpdate, &diagnosis);
+        tracing::error!("{diagnosis}");
     }
 }
 

@@ -31,7 +31,8 @@ fn a_receipt_does_not_match_the_row_of_another_channel() {
             );
         }
         outbox.run("run --setup --until-caught-up");
-        let has_key = "select 'channel' = any (attnames) from pg_publication_tables";
+        let has_key =
+            "select 'channel' = any (attnames) from pg_publication_tables where tablename = 'outbox_messages'";
         assert_eq!(outbox.sql.is_true(has_key), !omits_key);
         outbox.sql.execute(
             "insert into outbox_messages (message_id, channel, payload)

@@ -144,9 +144,7 @@ fn the_rows_that_a_removed_filter_has_excluded_are_kept_slow() {
         if joins_later {
             relay.wait_state("stalled", seconds(60));
             outbox.sql.execute(&create);
-            wait_for(seconds(60), "the table to join", || {
-                outbox.sql.number("select count(*) from pg_publication_rel") == 2
-            });
+            wait_for(seconds(60), "the table to join", || outbox.sql.number(PUBLISHED_TABLES) == 2);
         }
         outbox.sql.execute("insert into billing (payload) values ('excluded'), ('1')");
         outbox.wait_published("1");

@@ -101,7 +101,7 @@ fn the_relay_takes_the_ring_around_and_reports_when_it_may_not_slow() {
     assert_eq!(outbox.published(), "1 2 3 4 5 6 7 8 9");
     assert_eq!(outbox.sql.value(relations), created);
     let functions = "select string_agg(proname, ' ') from pg_proc where pronamespace = 'walpost'::regnamespace";
-    assert_eq!(outbox.sql.value(functions), "reject_update");
+    assert_eq!(outbox.sql.value(functions), "report_update");
     let shown = relay.wait_status(seconds(30), "the ring", |status| status["rings"].get(0).cloned());
     assert_eq!(shown["current"], "outbox_messages_r1");
 

@@ -84,11 +84,11 @@ fn other_updates_are_not_blamed_on_a_polling_relay() {
     outbox.add("sent");
     outbox.sql.execute(MARK_ALL);
     outbox.set("AFTER_PUBLISH", "keep").run("setup");
-    let relay = outbox.walpost("run").spawn();
+    let relay = outbox.walpost("run").env("WALPOST_LOG_LEVEL", "debug").spawn();
     outbox.add("new");
-    wait_for(seconds(60), "the warning about updates", || {
+    wait_for(seconds(60), "the relay to look for marks", || {
         postgres.sql(&outbox.name).execute("update outbox_messages set payload = 'new' where published_at is null");
-        relay.log().contains("are being updated")
+        relay.log().contains("no polling relay has marked")
     });
     assert!(!relay.status()["warnings"].to_string().contains("polling_relay"), "{}", relay.status());
 }

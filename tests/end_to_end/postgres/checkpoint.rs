@@ -157,7 +157,12 @@ fn setup_repairs_a_publication_and_hides_no_gap() {
         assert!(!repairs || !refused.stderr.contains("with `walpost setup`"), "{}", refused.stderr);
         assert_eq!(refused.code, 100, "a person must decide: {}", refused.stderr);
         assert!(refused.stderr.contains("walpost recover"), "{}", refused.stderr);
-        assert_eq!(outbox.sql.number("select count(*) from pg_publication_tables where pubname = 'walpost'"), 1);
+        assert_eq!(
+            outbox.sql.number(
+                "select count(*) from pg_publication_tables where pubname = 'walpost' and schemaname <> 'walpost'"
+            ),
+            1
+        );
     }
     assert_eq!(outbox.fixture.walpost("run --until-caught-up").output(seconds(60)).code, 100);
     outbox.fixture.walpost("recover --yes").succeeds(seconds(60));

@@ -89,12 +89,12 @@ fn no_setting_makes_the_table_an_outbox() {
     schedule(&outbox, "1 day", "neither");
     outbox.catch_up();
     assert_eq!((&*outbox.published(), &*waiting(&outbox)), ("due", "never neither"));
-    assert_eq!(outbox.sql.number("select count(*) from pg_publication_rel"), 1);
+    assert_eq!(outbox.sql.number(PUBLISHED_TABLES), 1);
     let refusal = outbox.configure("").set("TABLE", TABLE).refuses("setup --slot other --publication other", 78);
     assert!(refusal.contains("holds scheduled events"), "{refusal}");
 
     // An ORM drops the columns that it does not map.
     outbox.sql.execute(&format!("alter table {TABLE} drop release_order, drop release_error, drop release_retry_at"));
     outbox.set("TABLE", "outbox_messages").configure(&pattern).run("setup");
-    assert_eq!(outbox.sql.number("select count(*) from pg_publication_rel"), 1);
+    assert_eq!(outbox.sql.number(PUBLISHED_TABLES), 1);
 }

@@ -76,7 +76,7 @@ fn dropping_the_table_and_the_schema_leaves_no_function_of_the_migration() {
         let outbox = ShortPayloadOutbox::with(&postgres, "");
         let before = outbox.sql.number(functions);
         outbox.sql.execute(&outbox.run(&format!("setup --print --without-slot --create-table {table}")).stdout);
-        assert!(outbox.sql.is_true("select bool_or(tgname = 'walpost_reject_update') from pg_trigger"));
+        assert!(outbox.sql.is_true("select bool_or(tgname = 'walpost_report_update') from pg_trigger"));
         outbox.sql.execute("drop table outbox_messages; drop schema walpost cascade");
         assert_eq!(outbox.sql.number(functions), before);
     }

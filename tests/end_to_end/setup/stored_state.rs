@@ -4,7 +4,7 @@ use kit::*;
 
 const SLOTS: &str = "select count(*) from pg_replication_slots where database = current_database()";
 const TO_FORMAT_6: &str = "alter table walpost.checkpoint drop server_started_at, drop rewound_at;
-    drop table walpost.topics, walpost.columns; update walpost.schema_version set format = 6";
+    drop table walpost.topics, walpost.columns, walpost.updated_rows; update walpost.schema_version set format = 6";
 const TO_FORMAT_4: &str = "alter table walpost.checkpoint drop notes; alter table walpost.first_rows drop id_column;
     drop table walpost.take_overs, walpost.table_lists, walpost.joining_rows, walpost.last_rows";
 

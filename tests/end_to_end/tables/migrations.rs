@@ -231,7 +231,7 @@ fn tenants_come_and_go_without_stopping_the_others() {
 }
 
 #[test]
-fn updated_rows_and_default_or_foreign_partitions_are_warned_of() {
+fn default_or_foreign_partitions_are_warned_of() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::with(
         &postgres,
@@ -250,16 +250,7 @@ fn updated_rows_and_default_or_foreign_partitions_are_warned_of() {
         ),
     );
     assert!(foreign.run("setup").stdout.contains("is never published: archived"));
-    let relay = outbox.walpost("run").spawn();
-    wait_for(seconds(40), "the warning", || {
-        // A session reports its statistics when it ends.
-        postgres.sql(&outbox.name).execute(
-            "insert into outbox_messages (payload) values ('{}'); update outbox_messages set payload = 'real'",
-        );
-        relay.log().contains("are being updated")
-    });
-    let doctor = outbox.run("doctor --json");
-    assert_eq!([doctor.check("table.partitions").outcome, doctor.check("table.updates").outcome], ["warn", "warn"]);
+    assert_eq!(outbox.run("doctor --json").check("table.partitions").outcome, "warn");
 }
 
 #[test]

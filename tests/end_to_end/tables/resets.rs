@@ -98,7 +98,7 @@ fn the_first_remedy_for_a_replaced_table_works_with_and_without_shards_slow() {
         let remedy = relay.status()["remedy"].to_string();
         assert_eq!(remedy.split('`').nth(1), Some("walpost recover --all-rows"), "{remedy}");
         outbox.run("recover --all-rows --dry-run");
-        assert_eq!(outbox.sql.number("select count(*) from pg_publication_rel"), 0);
+        assert_eq!(outbox.sql.number(PUBLISHED_TABLES), 0);
         outbox.run("recover --all-rows --yes");
         outbox.add("later");
         outbox.wait_published("old seed later");
@@ -118,7 +118,10 @@ fn the_printed_migration_runs_in_a_transaction_after_a_reset_and_in_a_test_datab
         migrate(&test, seed);
         test.sql.execute(&migration);
     }
-    assert_eq!(test.sql.value("select string_agg(tablename, ' ') from pg_publication_tables"), "outbox_messages");
+    assert_eq!(
+        test.sql.value("select string_agg(tablename, ' ') from pg_publication_tables where schemaname <> 'walpost'"),
+        "outbox_messages"
+    );
     assert_eq!(test.sql.value("select version || ' ' || format from walpost.schema_version"), "2 7");
     assert_eq!(test.sql.number("select count(*) from pg_replication_slots"), 1);
 }

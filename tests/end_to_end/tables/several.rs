@@ -403,7 +403,7 @@ fn add_tables_beside_a_relay_without_them(begins_with_setup: bool, run: &str) {
     if begins_with_setup {
         walpost("setup").succeeds(seconds(30));
     }
-    assert_eq!(shared.sql.number("select count(*) from pg_publication_rel"), 1, "the relay does not know the tables");
+    assert_eq!(shared.sql.number(PUBLISHED_TABLES), 1, "the relay does not know the tables");
     shared.insert(2, "payload");
     shared.sql.wait_horizon();
     let new = early.unwrap_or_else(standby);

@@ -554,6 +554,22 @@ groups:
           runbook: docs/alerts.md#walpostsinglereplica
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostsinglereplica'
 
+      - alert: WalpostUnmergedUpdates
+        expr: >-
+          max without (instance, pod, name, shard) (
+            max without (name) (walpost_warning{name=~"unmerged_update|unreported_updates"} == 1)
+            * ignoring (name, shard, relay, database, slot) group_left (relay, database, slot) walpost:relay_info:latest
+          )
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.relay }} ({{ $labels.database }}) may publish rows without their last update"
+          description: >-
+            A row may have reached Kafka as it was inserted, although its own transaction has updated it. Run
+            `walpost status` to see the cause.
+          runbook: docs/alerts.md#walpostunmergedupdates
+          runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostunmergedupdates'
+
       - alert: WalpostOldRelayRunning
         expr: >-
           max without (instance, pod, name, shard) (

@@ -3,7 +3,7 @@
 use crate::names::{TableName, quote_literal};
 use crate::sql::{block, fill, indented};
 
-pub(super) const TABLE_FILE: &str = include_str!("../../../../sql/001_outbox_table_ring.sql");
+const TABLE_FILE: &str = include_str!("../../../../sql/001_outbox_table_ring.sql");
 /// The number of positions, which the default of `ring_part` limits with `& 7`.
 pub(crate) const POSITIONS: i64 = 8;
 /// Postgres truncates a longer name.
@@ -11,8 +11,7 @@ const NAME_BYTES_MAX: usize = 63;
 
 /// Returns the statements that create the table with its sequence and its partitions.
 pub(super) fn creation(table: &TableName) -> String {
-    let suffixes =
-        (0..POSITIONS).map(|position| format!("_r{position}")).chain(["_ring", "_reject_update"].map(str::to_owned));
+    let suffixes = (0..POSITIONS).map(|position| format!("_r{position}")).chain(["_ring".to_owned()]);
     let mut words = Vec::from_iter(suffixes.map(|suffix| (format!("outbox_messages{suffix}"), part(table, &suffix))));
     words.push(("outbox_messages".to_owned(), table.to_string()));
     words.push(("sequence_text".to_owned(), quote_literal(&part(table, "_ring"))));
@@ -22,7 +21,7 @@ pub(super) fn creation(table: &TableName) -> String {
 
 /// Returns the quoted name of an object that belongs to the table. If the table's name must be shortened, a digest keeps it
 /// distinct from those of similar tables.
-pub(super) fn part(table: &TableName, suffix: &str) -> String {
+pub(crate) fn part(table: &TableName, suffix: &str) -> String {
     let mut name = format!("{}{suffix}", table.name);
     if name.len() > NAME_BYTES_MAX {
         let ending = format!("_{}{suffix}", hex::encode(&openssl::sha::sha256(table.name.as_bytes())[..4]));

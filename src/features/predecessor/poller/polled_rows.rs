@@ -54,6 +54,7 @@ impl<'a> FirstWaitingRow<'a> {
             publications: std::slice::from_ref(&outbox.postgres.publication),
             tables: wanted.iter().collect(),
             messages: None,
+            window_bytes: outbox.window.bytes,
             from: checkpoint.confirmed_lsn,
             to: database.identity.flush_lsn,
         };

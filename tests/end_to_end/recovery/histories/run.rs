@@ -44,7 +44,7 @@ pub struct Run<'a> {
 
 pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
     let tracks_commits = matches!(history.order, OrderFact::CommitTimestamp);
-    let builder = Postgres::builder(MAJOR).conf("max_connections = 40");
+    let builder = Postgres::builder(MAJOR).conf("max_connections = 40").conf("logical_decoding_work_mem = 64kB");
     let postgres = &builder.conf(&format!("track_commit_timestamp = {tracks_commits}")).start();
     postgres.waive_audit("too_large", "a discarded message may be cleaned up");
     let outbox = ShortPayloadOutbox::with(postgres, "");
@@ -265,7 +265,10 @@ impl Run<'_> {
     pub fn write(&mut self, transaction: Transaction, table: usize, key: u64) {
         let numbers = [1, 2, 3].map(|offset| self.events + offset);
         self.events += 3;
-        let [a, b, c] = numbers.map(|number| format!("{} '{number}'", self.insertion(table, key)));
+        let [mut a, b, mut c] = numbers.map(|number| format!("{} '{number}'", self.insertion(table, key)));
+        if self.completes_events() {
+            (a, c) = (self.completion(table, key, numbers[0]), self.completion(table, key, numbers[2]));
+        }
         let sql = &self.outbox.sql;
         match transaction {
             Transaction::RolledBack => return sql.execute(&format!("begin; {a}; rollback")),
@@ -425,6 +428,7 @@ impl Run<'_> {
         let mut keys = BTreeMap::<String, Arrivals>::new();
         for record in self.outbox.records() {
             let [key, value] = [record.key, record.value].map(|bytes| String::from_utf8(bytes.unwrap()).unwrap());
+            assert!(!value.contains("placeholder"), "key {key} has a record that was not committed: {value}");
             let arrivals = keys.entry(key).or_default();
             arrivals.last = value.split(' ').next().unwrap().parse().unwrap();
             if !arrivals.first.contains(&arrivals.last) {

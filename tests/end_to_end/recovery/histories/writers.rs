@@ -49,6 +49,31 @@ impl Run<'_> {
         });
     }
 
+    /// Returns whether the next transaction inserts placeholders. An update would erase the order of commit timestamps.
+    pub fn completes_events(&self) -> bool {
+        self.events.is_multiple_of(2) && !matches!(self.history.order, OrderFact::CommitTimestamp)
+    }
+
+    /// Returns the statements that insert a placeholder, and complete it as an ORM does. Some transactions get so large
+    /// that Postgres streams them.
+    pub fn completion(&self, table: usize, key: u64, number: u64) -> String {
+        let placeholder = format!("'{number} placeholder'");
+        let update = |payload: &str| {
+            format!("update {}.outbox set payload = {payload} where payload = {placeholder}", self.schemas[table])
+        };
+        let filler = if number % 4 == 0 { 100_000 } else { 0 };
+        format!(
+            "{} {placeholder}; do $$ begin
+                 begin {}; raise division_by_zero; exception when division_by_zero then null; end;
+                 perform pg_logical_emit_message(true, 'filler', repeat('x', {filler}));
+                 begin {}; exception when division_by_zero then null; end;
+             end $$",
+            self.insertion(table, key),
+            update("'0 undone placeholder'"),
+            update(&format!("'{number}'"))
+        )
+    }
+
     /// Erases a customer who has no events, which locks every partition for reading and then for writing.
     fn erasing_transaction(&self) -> Vec<String> {
         let rows = format!("from # where {} = 'nobody'", self.key_column());
