@@ -20,6 +20,10 @@ use super::health::{State, Status, WalStatus};
 use super::latency_histogram::LatencyHistogram;
 use crate::message::outbox::PoisonReason;
 
+/// The values of the label `kind` of `walpost_changes_ignored_total`.
+const IGNORED_CHANGES: &str =
+    "update delete truncate message message_not_transactional stream_abort foreign_row malformed_report";
+
 /// The maximum number of values of the label `topic`. Additional topics are counted under [`OTHER`]. A topic template
 /// can produce any number of topics, and each one costs about twenty series.
 pub(crate) const TOPICS_MAX: usize = 100;
@@ -327,16 +331,7 @@ impl Metrics {
             self.messages_failed.with_label_values(&[reason.as_str()]);
         }
         self.expect_retries(Target::Postgres, POSTGRES_RETRIES);
-        for kind in [
-            "update",
-            "delete",
-            "truncate",
-            "message",
-            "message_not_transactional",
-            "stream_abort",
-            "foreign_row",
-            "malformed_report",
-        ] {
+        for kind in IGNORED_CHANGES.split(' ') {
             self.changes_ignored.with_label_values(&[kind]);
         }
         for outcome in ["committed", "rolled_back", "fallback"] {

@@ -67,7 +67,7 @@ impl StreamReader {
             SourceEvent::Row(row) => self.events.push(row.to_json()),
             // Only some versions and protocols send transactions without rows.
             SourceEvent::Commit { .. } if self.events.pop_if(|last| last.starts_with("Begin")).is_some() => {}
-            SourceEvent::Ignored(_) => {}
+            SourceEvent::Ignored(_) | SourceEvent::Skipped(_) | SourceEvent::UpdateProblem(_) => {}
             event => self.events.push(format!("{event:?}")),
         }
     }

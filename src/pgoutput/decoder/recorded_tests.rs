@@ -53,6 +53,7 @@ fn told(messages: &[Vec<u8>]) -> String {
                 text.push_str("commit\n");
             }
             Some(SourceEvent::Ignored(ignored)) => writeln!(text, "ignored {ignored:?}").unwrap(),
+            Some(SourceEvent::Skipped(_) | SourceEvent::UpdateProblem(_)) => panic!("no recording has a report"),
             Some(SourceEvent::Row(row)) => {
                 write!(text, "row {}", row.relation.name).unwrap();
                 for (column, value) in row.relation.columns.iter().zip(&row.values) {
