@@ -284,9 +284,7 @@ impl Merger {
         if let Some((relation, kind)) = problem {
             self.raise(search, &relation, kind);
         }
-        for (old, update) in unmatched {
-            self.keep_unmatched(search, old, update);
-        }
+        self.keep_unmatched(search, unmatched);
     }
 
     /// Replaces a held row, and continues with the reports that have been waiting for its new form.
@@ -313,14 +311,17 @@ impl Merger {
         }
     }
 
-    fn keep_unmatched(&self, search: &mut Search, old: u64, update: Update) {
+    /// Keeps one report, in its form for each relation. If there is no room, all earlier ones are dropped.
+    fn keep_unmatched(&self, search: &mut Search, forms: Vec<(u64, Update)>) {
         if search.unmatched_bytes > self.budget / 2 {
             let room = self.digests_max().saturating_sub(search.dropped.len());
             search.dropped.extend(std::mem::take(&mut search.unmatched).into_keys().take(room));
             search.unmatched_bytes = 0;
         }
-        search.unmatched_bytes += held_bytes(&update.row) + DIGEST_BYTES;
-        search.unmatched.entry(old).or_insert_with(|| Vec::with_capacity(1)).push(update);
+        for (old, update) in forms {
+            search.unmatched_bytes += held_bytes(&update.row) + DIGEST_BYTES;
+            search.unmatched.entry(old).or_insert_with(|| Vec::with_capacity(1)).push(update);
+        }
     }
 
     /// Reports each kind of problem once in a transaction.

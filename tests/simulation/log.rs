@@ -8,6 +8,7 @@ use walpost::units::Lsn;
 
 use crate::plan::SeedPlan;
 use crate::rng::Rng;
+use crate::updates::positions;
 
 /// The index of an outbox row among all rows of the run, including those lost with the WAL. It is also the row's
 /// `message_id`.
@@ -103,7 +104,8 @@ impl SimulatedWal {
         let count = rng.within(1..=plan.rows_most);
         let first = self.rows.len();
         let commit_lsn = Lsn(self.end.0 + 100 * count);
-        for ordinal in 0..count as u32 {
+        let mut ordinal = 0;
+        for _ in 0..count {
             let kind = match rng.below(3) {
                 _ if rng.permille(plan.rates.unwanted) => RowKind::Unwanted,
                 0 if rng.permille(plan.rates.poison) => RowKind::NoKey,
@@ -120,6 +122,7 @@ impl SimulatedWal {
             let row = self.rows.len();
             self.rows.push(OutboxRow { commit_lsn, ordinal, topic, key, kind, bytes, lost_in: None, visible_at });
             self.lines[topic][key as usize].rows.push(row);
+            ordinal += positions(row);
         }
         self.close(commit_lsn, first);
     }

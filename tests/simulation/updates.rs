@@ -11,6 +11,15 @@ use crate::world::WorldState;
 
 const REPORTS: u32 = 16_500;
 
+/// Returns how many positions in its transaction the [`changes`] of a row take.
+pub fn positions(row: RowId) -> u32 {
+    match row % 11 {
+        1 | 9 => 2,
+        3 | 5 | 7 => 3,
+        _ => 1,
+    }
+}
+
 /// Returns the messages that leave a row in its committed form. They are the same for every connection.
 pub fn changes(state: &WorldState, row: RowId, added_columns: usize) -> Vec<Vec<u8>> {
     let (committed, first, second) = (cells(state, row), draft(row, "first"), draft(row, "second"));
