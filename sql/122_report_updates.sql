@@ -34,10 +34,13 @@ BEGIN
     -- Postgres has applied each row filter to the inserted row only. The last term of a shard's filter selects the shard.
     IF current_setting('server_version_num')::int >= 150000 THEN
         FOR filtered IN
-            SELECT coalesce(term[1] || 'true' || term[3], whole) AS own, coalesce(term[2], '0') AS shard,
+            SELECT CASE WHEN NOT is_shard THEN whole WHEN place = 1 THEN 'true' ELSE left(whole, place - 1) || 'true)' END AS own,
+                   CASE WHEN is_shard THEN substr(left(term, -2 - strpos(reverse(term), ' = )')), 2) ELSE '0' END AS shard,
                    array_agg(p.pubname::text) AS publications
             FROM pg_publication_rel r JOIN pg_publication p ON p.oid = r.prpubid, pg_get_expr(r.prqual, r.prrelid) whole,
-                 regexp_match(whole, '^(.*)[(]([(][(]COALESCE[(].*, 0[)] & 2147483647[)] . [0-9]+[)]) = [0-9]+[)]([)]*)$') term
+                 LATERAL (SELECT length(whole) - strpos(reverse(whole), reverse('(((COALESCE(')) - 10) last_term (place),
+                 substr(whole, place) term,
+                 LATERAL (SELECT starts_with(term, '(((COALESCE(') AND strpos(term, ', 0) & 2147483647)') > 0) kind (is_shard)
             WHERE r.prrelid = ANY (tables) AND r.prqual IS NOT NULL
               AND EXISTS (SELECT FROM pg_publication_rel WHERE prrelid = reports AND prpubid = p.oid)
             GROUP BY 1, 2
