@@ -34,7 +34,7 @@ CREATE TABLE IF NOT EXISTS walpost.columns (
 
 -- Carries the reports of sql/122_report_updates.sql into the WAL. Each is deleted at once, so the table is always empty.
 -- Only the owner of an outbox may write to it, so the privileges that defaults have granted are revoked.
-DO $reports$
+DO $walpost$
 DECLARE grantee text;
 BEGIN
     IF to_regclass('walpost.updated_rows') IS NOT NULL THEN RETURN; END IF;
@@ -60,6 +60,6 @@ BEGIN
     LOOP
         EXECUTE 'GRANT SELECT ON TABLE walpost.updated_rows TO ' || grantee;
     END LOOP;
-END $reports$;
+END $walpost$;
 
 UPDATE walpost.schema_version SET format = 7 WHERE format < 7;

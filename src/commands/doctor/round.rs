@@ -13,7 +13,7 @@ use crate::config::{Settings, StoredSettingsUse, Table, TableState};
 use crate::database::catalog::columns::{self, ColumnsError};
 use crate::database::catalog::server::{PhysicalReplica, RoleFacts, ServerFacts};
 use crate::database::catalog::update_trigger::{MissingReports, PUBLISHED_AS_INSERTED};
-use crate::database::catalog::{self, Inspection, TableFacts};
+use crate::database::catalog::{self, Inspection};
 use crate::database::encoding::Schema;
 use crate::database::state::{self, definition, pre_slot_rows};
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
@@ -83,6 +83,7 @@ pub(super) async fn run(
     round.check_progress().await?;
     round.check_outbox().await?;
     round.check_cleanup().await;
+    round.check_update_trigger().await?;
     let checks = round.checks;
     Ok(ServerCheckResults {
         checks,
@@ -137,13 +138,15 @@ impl Round<'_> {
         }
         self.checks.extend(scheduled::checks(session, table, facts).await?);
         self.checks.extend(random_ids::checks(session, table, facts).await?);
-        self.check_update_trigger(facts).await
+        Ok(())
     }
 
-    /// Before the first setup, other checks ask for that command.
-    async fn check_update_trigger(&mut self, facts: &TableFacts) -> Result<(), QueryError> {
+    /// This comes last, because a failure would keep the checks of the start from running. Before the first setup, other
+    /// checks ask for that command.
+    async fn check_update_trigger(&mut self) -> Result<(), QueryError> {
         const CHECK: &str = "table.updates";
         let Round { session, table, inspection, .. } = *self;
+        let Some(facts) = inspection.table() else { return Ok(()) };
         if inspection.publication.is_none() || !inspection.schema.is_set_up() || !table.postgres.update_trigger {
             return Ok(());
         }

@@ -3,6 +3,7 @@
 //! for them.
 
 use super::setup_plan::{SetupObjectKind, SetupStep, lock_briefly, ring};
+use super::slot;
 use crate::config::Settings;
 use crate::diagnosis::Diagnosis;
 use crate::names::{TableName, quote_ident, quote_literal};
@@ -103,7 +104,11 @@ impl MissingReports {
 
 /// Returns whether another program may read the publication, and must not receive the reports.
 pub(crate) async fn may_be_shared(client: &Client, settings: &Settings) -> Result<bool, QueryError> {
-    let params: query::Params<'_> = &[&settings.postgres.publication, &settings.postgres.slot];
+    let (publication, own_slot) = (&settings.postgres.publication, &settings.postgres.slot);
+    if !slot::readers_of_publication(client, own_slot, publication).await?.is_empty() {
+        return Ok(true);
+    }
+    let params: query::Params<'_> = &[publication, own_slot];
     query::read(client, "the publication").one(statement!(update_trigger, may_be_shared), params).await
 }
 

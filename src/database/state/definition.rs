@@ -240,7 +240,7 @@ async fn read(
     let known = known::read_one(client, table, *oid).await?;
     let is_kept = |name: &str| facts.has_column(known.new_name(name).unwrap_or(name)) || known.was_dropped_empty(name);
     let is_copy = definition.mapping.fields.values().flatten().all(|field| is_kept(&field.column));
-    Ok(stored.filter(|_| is_copy))
+    Ok(if is_copy { stored } else { None })
 }
 
 /// Reconstructs the mapping of an earlier release, which stored no definition but chose among the columns that the

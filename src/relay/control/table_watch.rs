@@ -138,7 +138,10 @@ impl TableWatch {
     }
 
     async fn check_triggers(&mut self, client: &Client, outbox: &Outbox) -> Result<(), QueryError> {
-        let names = BTreeMap::from_iter(self.tables.iter().map(|table| (table.oid, &table.name)));
+        // A waiting table gets the trigger when it joins.
+        let is_served =
+            |table: &&WatchedTable| outbox.list.with_oid(table.oid).is_none_or(|it| it.state == TableState::Served);
+        let names = BTreeMap::from_iter(self.tables.iter().filter(is_served).map(|table| (table.oid, &table.name)));
         let missing = MissingReports::read(client, outbox, &Vec::from_iter(names.keys().copied())).await?;
         let mut problem = missing.diagnosis(outbox, |oid| names[&oid].clone());
         match &mut problem {

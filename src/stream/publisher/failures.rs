@@ -79,8 +79,8 @@ impl<O: PublishObserver> Publisher<'_, O> {
                 let message = message.clone().unwrap_or_else(|| mapping.readable(row));
                 // A future row holds up no other, so it gets no topic, and thus no queue.
                 let is_future = poison.reason == PoisonReason::UndecidedTime;
-                let queue =
-                    (self.router.topic(&message, row).ok().filter(|_| !is_future), self.router.key(&message, row));
+                let topic = if is_future { None } else { self.router.topic(&message, row).ok() };
+                let queue = (topic, self.router.key(&message, row));
                 let state = ParkingCause::because(reason, &poison.sentence);
                 self.park_row((row, Some(mapping)), position, message_id.as_deref(), queue, state, description);
             }

@@ -138,7 +138,7 @@ fn teardown_keeps_a_publication_that_another_program_uses() {
     );
     let other = postgres.create_database("other");
     other.execute(&format!(
-        "create table outbox_messages ({columns});
+        "create table outbox_messages ({columns}); create schema walpost; create table walpost.updated_rows ();
          create subscription other connection '{}' publication walpost with (create_slot = false, copy_data = false)",
         postgres.url(&fixture.name)
     ));

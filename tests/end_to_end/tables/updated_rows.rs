@@ -173,7 +173,7 @@ fn a_table_that_joins_gets_the_trigger() {
     let postgres = Postgres::start_major(MAJOR);
     let table = |schema: &str| {
         format!(
-            "create schema {schema}; create table {schema}.outbox (message_id uuid primary key default gen_random_uuid(), {EVENT_COLUMNS})"
+            "create schema {schema}; create table {schema}.outbox (message_id uuid primary key default gen_random_uuid(), aggregate_id text default 'k', payload text)"
         )
     };
     let mut outbox = ShortPayloadOutbox::with(&postgres, &table("tenant_a"));

@@ -89,7 +89,7 @@ fn to_store(table: &Table, facts: &TableFacts, mapping: &Mapping) -> (KnownColum
     let before = &table.own.columns.known;
     let mut known = before.follow(facts.oid, &numbered(facts));
     if before.is_empty() {
-        let sibling = known_sibling(table).filter(|_| !table.own.columns.stored.has_definition);
+        let sibling = if table.own.columns.stored.has_definition { None } else { known_sibling(table) };
         for column in &mut known.columns {
             let is_old = |other: &KnownColumn| !other.is_new;
             column.is_new = sibling.is_some_and(|it| !it.columns.known.find(&column.name).is_some_and(is_old));

@@ -59,8 +59,11 @@ impl Mapping {
         preset: Option<Preset>,
         field: Field,
     ) {
+        if !field.is_detected(columns) {
+            return;
+        }
         let stored = stored_for(columns, preset).and_then(|stored| stored.fields.get(field.name())?.as_ref());
-        let Some(name) = stored.map(|stored| &stored.column).filter(|_| field.is_detected(columns)) else { return };
+        let Some(name) = stored.map(|stored| &stored.column) else { return };
         if self.names.column(relation, name).is_some() || self.were_dropped_empty(field, std::slice::from_ref(name)) {
             return;
         }
