@@ -6,7 +6,7 @@ CREATE TABLE IF NOT EXISTS walpost.waiting_rows (
     outbox        text NOT NULL,               -- the setting postgres.slot
     due_at        timestamptz,                 -- null if the row was cancelled, or is not visible yet
     try_at        timestamptz NOT NULL,        -- the time of the next attempt to release the row
-    utc_offset    integer,                     -- the seconds by which a time without a zone is ahead; null if unknown
+    utc_offset    integer,                     -- only release 0.8.0 reads it
     slot_name     text NOT NULL,               -- the slot, the epoch and the position at which the row was read
     epoch         bigint NOT NULL,
     commit_lsn    pg_lsn,                      -- null if the row was not read from the slot

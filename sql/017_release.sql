@@ -4,11 +4,25 @@
 -- Lists the columns of an outbox, each with the expression from which a released row gets its value. A column without an
 -- expression gets its default. Recovery, pruning and partitions expect sequence ids, transaction ids and the creation
 -- time to describe the insert that publishes the event.
-CREATE OR REPLACE FUNCTION walpost.released_columns(outbox regclass, created_at name)
+--
+-- The due time is kept, unless a check compares it with the creation time. It then becomes the present, just after the
+-- creation. Rounding must not put it into the future, where the row would look as if it could still be cancelled.
+CREATE OR REPLACE FUNCTION walpost.released_columns(outbox regclass, created_at name, due_at name)
 RETURNS TABLE (attname name, source text)
 LANGUAGE sql STABLE
 AS $walpost_columns$
+    WITH times AS (
+        SELECT array_agg(attnum) AS numbers, bool_or(atttypmod BETWEEN 0 AND 5) AS are_rounded FROM pg_attribute
+        WHERE attrelid = $1 AND attname IN ($2, $3) AND attgenerated = '' AND atttypid = ANY ('{timestamp, timestamptz}'::regtype[])
+    ), checked AS (
+        SELECT are_rounded FROM times WHERE cardinality(numbers) = 2
+           AND EXISTS (SELECT FROM pg_constraint WHERE conrelid = $1 AND contype = 'c' AND conkey @> numbers)
+    )
     SELECT a.attname, CASE
+        WHEN a.attname = $2 AND are_rounded THEN 'date_trunc(''second'', now()) - interval ''1 s'''
+        WHEN a.attname = $3 AND are_rounded THEN 'date_trunc(''second'', now())'
+        WHEN a.attname = $2 AND NOT are_rounded THEN 'now()'
+        WHEN a.attname = $3 AND NOT are_rounded THEN 'now() + interval ''1 microsecond'''
         WHEN a.attidentity <> '' OR a.attgenerated <> '' THEN NULL
         WHEN is_number AND default_value ~ '(nextval|pg_sequence_last_value|pg_current_xact_id|txid_current)[(]' THEN NULL
         WHEN default_value = 'clock_timestamp()' THEN NULL
@@ -20,6 +34,7 @@ AS $walpost_columns$
     FROM pg_attribute a
     JOIN pg_type t ON t.oid = a.atttypid
     LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
+    LEFT JOIN checked ON true
     LEFT JOIN pg_partitioned_table p ON p.partrelid = a.attrelid,
     LATERAL (SELECT coalesce(nullif(t.typbasetype, 0), t.oid)::regtype AS base_type,
                     pg_get_expr(d.adbin, d.adrelid) AS default_value) definition,
@@ -35,31 +50,46 @@ AS $walpost_retry$
     SELECT now() + greatest(interval '5 s', now() - greatest($1, now() - interval '5 min'))
 $walpost_retry$;
 
--- Releases up to 1,000 rows, and returns their number. A row that the outbox rejects holds up no other.
+-- Releases up to 1,000 rows, and returns their number. A row that the outbox rejects holds up no other. That includes a
+-- row whose insert a trigger skips, and one whose insert waits for a lock.
 --
 -- lock_batch returns an array with the ctids of up to $1 due rows. move_rows inserts the events of the ctids $1 into the
--- outbox. reject_row stores the error message $2 for the only ctid in $1.
+-- outbox, and returns the numbers of deleted and of inserted rows. reject_row stores the error message $2 for the only
+-- ctid in $1.
 --
 -- The function sets walpost.batch_was_full until the end of the transaction, which says whether more rows may be ready.
-CREATE OR REPLACE FUNCTION walpost.release_batch(lock_batch text, move_rows text, reject_row text) RETURNS integer
+CREATE OR REPLACE FUNCTION walpost.release_batch(outbox regclass, lock_batch text, move_rows text, reject_row text)
+RETURNS integer
 LANGUAGE plpgsql VOLATILE
+-- This is below the default deadlock_timeout, so that the release gives way to a migration.
+SET lock_timeout = '500ms'
 AS $walpost_batch$
 DECLARE
-    batch_size CONSTANT integer := 1000;
+    batch_size     CONSTANT integer := 1000;
+    lock_waits_max CONSTANT integer := 40;
+    -- A trigger that routes a row to a child table skips the insert into the parent.
+    children       CONSTANT oid[] := ARRAY(
+        WITH RECURSIVE family (oid) AS (
+            SELECT oid FROM pg_class WHERE oid = outbox AND relkind = 'r'
+            UNION ALL SELECT inhrelid FROM pg_inherits JOIN family ON inhparent = family.oid)
+        SELECT oid FROM family WHERE oid <> outbox);
     batch        tid[];
     attempt      tid[];
     attempt_size integer := batch_size;
     finished     integer := 0;
-    moved        integer;
+    deleted      integer;
+    inserted     integer;
+    in_children  bigint;
     released     integer := 0;
     unrecorded   integer := 0;
+    lock_waits   integer := 0;
 BEGIN
     -- A deferred constraint would fail at the commit, where one row would stop all others.
     SET CONSTRAINTS ALL IMMEDIATE;
 
     -- The first attempt moves the whole batch. After a failure, the attempts begin with one row and double in size,
     -- which finds the rejected rows with few subtransactions.
-    LOOP
+    WHILE lock_waits < lock_waits_max LOOP
         BEGIN
             -- Locking a row outside the subtransaction that deletes it would create a multixact.
             IF batch IS NULL THEN
@@ -67,34 +97,41 @@ BEGIN
             END IF;
             attempt := batch[finished + 1 : finished + attempt_size];
             EXIT WHEN cardinality(attempt) = 0;
-            EXECUTE move_rows USING attempt;
-            GET DIAGNOSTICS moved = ROW_COUNT;
-            released := released + moved;
+            SELECT coalesce(sum(pg_stat_get_xact_tuples_inserted(child)), 0) INTO in_children FROM unnest(children) child;
+            EXECUTE move_rows INTO deleted, inserted USING attempt;
+            IF inserted < deleted AND inserted - in_children
+                + (SELECT coalesce(sum(pg_stat_get_xact_tuples_inserted(child)), 0) FROM unnest(children) child) < deleted THEN
+                RAISE 'a BEFORE INSERT trigger of % has skipped the row', outbox;
+            END IF;
+            released := released + deleted;
             finished := finished + cardinality(attempt);
             attempt_size := attempt_size * 2;
-        EXCEPTION
-            -- These classes of errors do not depend on the row. They include missing privileges and lock timeouts.
-            WHEN syntax_error_or_access_rule_violation OR object_not_in_prerequisite_state OR transaction_rollback
-                OR invalid_transaction_state OR insufficient_resources OR system_error OR internal_error THEN
+        EXCEPTION WHEN OTHERS OR assert_failure THEN
+            IF batch IS NULL THEN
                 RAISE;
-            WHEN OTHERS OR assert_failure THEN
-                IF batch IS NULL THEN
-                    RAISE;
-                END IF;
-                attempt_size := 1;
-                CONTINUE WHEN cardinality(attempt) > 1;
-                finished := finished + 1;
-                BEGIN
-                    EXECUTE reject_row USING attempt, SQLERRM;
-                EXCEPTION WHEN integrity_constraint_violation OR data_exception OR plpgsql_error THEN
-                    -- A NOT VALID constraint or a trigger on both tables also rejects the update. The next call tries
-                    -- the row again.
-                    unrecorded := unrecorded + 1;
-                END;
+            ELSIF SQLSTATE = '55P03' THEN
+                -- The lock has outlasted the first attempt, so the others only need to find the rows that wait for it.
+                lock_waits := lock_waits + 1;
+                SET LOCAL lock_timeout = '10ms';
+            ELSIF left(SQLSTATE, 2) IN ('25', '40', '42', '53', '55', '58', 'XX') THEN
+                -- These classes of errors do not depend on the row. They include missing privileges and deadlocks.
+                RAISE;
+            END IF;
+            attempt_size := 1;
+            CONTINUE WHEN cardinality(attempt) > 1;
+            finished := finished + 1;
+            BEGIN
+                EXECUTE reject_row USING attempt, SQLERRM;
+            EXCEPTION WHEN integrity_constraint_violation OR data_exception OR plpgsql_error THEN
+                -- A NOT VALID constraint or a trigger on both tables also rejects the update. The next call tries the
+                -- row again.
+                unrecorded := unrecorded + 1;
+            END;
         END;
     END LOOP;
 
-    PERFORM set_config('walpost.batch_was_full', (finished = batch_size AND unrecorded < finished)::text, true);
+    PERFORM set_config('walpost.batch_was_full',
+        ((finished = batch_size OR finished < cardinality(batch)) AND unrecorded < finished)::text, true);
     RETURN released;
 END
 $walpost_batch$;

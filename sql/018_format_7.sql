@@ -9,6 +9,9 @@ ALTER TABLE walpost.checkpoint ADD COLUMN IF NOT EXISTS rewound_at timestamptz,
     ADD COLUMN IF NOT EXISTS rewound_timeline bigint, ADD COLUMN IF NOT EXISTS rewound_epoch bigint,
     ADD COLUMN IF NOT EXISTS rewound_to pg_lsn, ADD COLUMN IF NOT EXISTS rewound_to_time timestamptz;
 
+-- When a relay last advanced confirmed_lsn. A recovery leaves the rows that fell due afterwards to the release.
+ALTER TABLE walpost.checkpoint ADD COLUMN IF NOT EXISTS confirmed_at timestamptz DEFAULT now();
+
 -- The topics to which an outbox has published.
 CREATE TABLE IF NOT EXISTS walpost.topics (
     outbox            text NOT NULL,                   -- the setting postgres.slot

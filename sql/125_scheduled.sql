@@ -180,7 +180,7 @@ BEGIN
     WITH scheduled_columns AS (
         SELECT attname FROM pg_attribute WHERE attrelid = scheduled AND attnum > 0 AND NOT attisdropped
     ), outbox_columns AS (
-        SELECT * FROM walpost.released_columns(outbox, created_at)
+        SELECT * FROM walpost.released_columns(outbox, created_at, 'available_at')
     )
     SELECT string_agg(quote_ident(attname), ', ' ORDER BY attname),
            string_agg(source, ', ' ORDER BY attname),
@@ -199,11 +199,12 @@ BEGIN
     END IF;
 
     move_rows := format($sql$
-        WITH due AS (DELETE FROM %s WHERE %s RETURNING *)
-        INSERT INTO %s (%s) SELECT %s FROM due ORDER BY due.available_at, due.release_order
+        WITH due AS (DELETE FROM %s WHERE %s RETURNING *), inserted AS (
+            INSERT INTO %s (%s) SELECT %s FROM due ORDER BY due.available_at, due.release_order RETURNING 1)
+        SELECT (SELECT count(*) FROM due), (SELECT count(*) FROM inserted)
         $sql$, scheduled, is_still_due, outbox, target_columns, source_values);
 
-    released := walpost.release_batch(lock_batch, move_rows, reject_row);
+    released := walpost.release_batch(outbox, lock_batch, move_rows, reject_row);
     EXECUTE measure_delay INTO overdue_seconds;
 END
 $walpost_release$;

@@ -74,6 +74,8 @@ pub struct Telemetry {
     started: Instant,
     /// Milliseconds from `started` to the latest iteration of the main loop, plus one. Zero before the first.
     last_iteration: AtomicU64,
+    /// The position before which every row of the stream is settled.
+    stream_position: AtomicU64,
     inner: Mutex<MutexGuardedStatus>,
     traces: OnceLock<Arc<TraceExporter>>,
     is_shard: bool,
@@ -109,6 +111,7 @@ impl Telemetry {
             metrics: Metrics::new(version, details, shard),
             started: Instant::now(),
             last_iteration: AtomicU64::new(0),
+            stream_position: AtomicU64::new(0),
             inner: Mutex::new(MutexGuardedStatus {
                 status,
                 state_logged_at: None,

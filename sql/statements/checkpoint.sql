@@ -74,6 +74,7 @@ WITH published AS MATERIALIZED (
 ), moved AS (
     UPDATE walpost.checkpoint c
     SET confirmed_lsn = $6::text::pg_lsn,
+        confirmed_at = clock_timestamp(),
         horizon = CASE WHEN c.pending_lsn <= $6::text::pg_lsn THEN c.pending_horizon ELSE c.horizon END,
         pending_horizon = CASE WHEN c.pending_lsn > $6::text::pg_lsn THEN c.pending_horizon
                                ELSE pg_snapshot_xmin(pg_current_snapshot()) END,

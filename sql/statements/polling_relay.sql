@@ -23,6 +23,12 @@ SELECT EXISTS (SELECT FROM (newest_rows) newest WHERE is_marked), pg_snapshot_xm
 SELECT (has_failed) IS TRUE, row_status::text, count(*) FROM outbox_messages WHERE is_unmarked
 GROUP BY 1, 2 ORDER BY 3 DESC LIMIT 100000
 
+-- name: backed_off
+-- Describes the first of the failed rows that are not due yet, and counts all of them.
+SELECT format('id %s at %s', row_id, coalesce(to_char(row_due AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), 'infinity')),
+       count(*) OVER ()
+FROM outbox_messages WHERE is_unmarked AND (has_failed) AND is_future ORDER BY row_due LIMIT 20
+
 -- name: may_mark
 -- Returns whether this role may update all of some columns. $1 the table's oid, $2 the columns.
 SELECT bool_and(has_column_privilege($1::oid, name, 'UPDATE')) IS TRUE FROM unnest($2::text[]) columns (name)

@@ -97,14 +97,14 @@ SELECT columns FROM outbox_messages WHERE conditions ORDER BY ordering
 -- Also selects each row that may_follow and has a higher position than a selected row of its key. The aliases are
 -- unusual, so that they hide no column of the outbox.
 WITH walpost_selected AS MATERIALIZED (
-    SELECT *, xmin, cmin, ctid FROM outbox_messages WHERE conditions
+    SELECT *, xmin, xmax, cmin, ctid FROM outbox_messages WHERE conditions
 ), walpost_keys (walpost_key, walpost_first) AS MATERIALIZED (
     SELECT row_key, min(row_position) FROM walpost_selected GROUP BY 1
 )
 SELECT columns FROM (
     TABLE walpost_selected
     UNION ALL
-    SELECT *, xmin, cmin, ctid FROM outbox_messages
+    SELECT *, xmin, xmax, cmin, ctid FROM outbox_messages
     WHERE row_position > (SELECT min(walpost_first) FROM walpost_keys) AND may_follow
       AND EXISTS (SELECT FROM walpost_keys WHERE walpost_key = row_key AND walpost_first < row_position)
 ) walpost_rows ORDER BY ordering

@@ -11,7 +11,7 @@ WITH filtered AS MATERIALIZED (
 ), ours AS (
     SELECT row_id AS id, (row_key) COLLATE "C" AS key, (chosen) IS TRUE AS is_chosen,
            row_number() OVER (ORDER BY ordering) AS place,
-           CASE WHEN is_parked THEN 'parked' WHEN is_discarded THEN 'discarded' END AS omission,
+           CASE WHEN is_not_due THEN 'not_due' WHEN is_parked THEN 'parked' WHEN is_discarded THEN 'discarded' END AS omission,
            NOT (is_passed) AS may_be_filtered, is_withheld AS withheld, row_order AS recorded,
            (is_recent) IS TRUE AS recent, (is_undelivered) IS TRUE AS undelivered
     FROM outbox_messages WHERE in_range AND has_chosen_key
@@ -23,7 +23,7 @@ WITH filtered AS MATERIALIZED (
     FROM ours LEFT JOIN (SELECT DISTINCT filtered_id FROM filtered) ids ON filtered_id = id
 ), by_key AS (
     SELECT id, key, place, is_chosen, left_out, withheld, recent,
-           min(place) FILTER (WHERE is_chosen) OVER whole_key AS first_chosen,
+           min(place) FILTER (WHERE is_chosen AND left_out IS DISTINCT FROM 'not_due') OVER whole_key AS first_chosen,
            min(place) FILTER (WHERE undelivered) OVER whole_key AS first_undelivered,
            key <> '' AND (place = max(place) FILTER (WHERE left_out IS NULL) OVER whole_key) IS TRUE AS is_last,
            row_number() OVER whole_key > 1 AND (recorded IS NULL OR recorded = lag(recorded) OVER whole_key) AS is_unordered

@@ -73,6 +73,16 @@ WHERE $3::text IS NULL
 -- name: has_function
 SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND pronamespace = to_regnamespace('walpost'))
 
+-- name: has_outdated_function
+SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND pronamespace = to_regnamespace('walpost')
+               AND prosrc NOT LIKE '%release_batch(outbox,%')
+
+-- name: trial
+-- A release without rows, for which Postgres checks everything that does not depend on a row. No row has this ctid.
+WITH due AS (DELETE FROM waiting_events WHERE ctid = '(0,0)' RETURNING 1),
+     inserted AS (INSERT INTO outbox_messages SELECT FROM due RETURNING 1)
+SELECT FROM inserted
+
 -- name: access
 -- Returns whether a role has the privileges for a release, and whether row security applies to it. $1 the role (null: the
 -- session's), $2 the outbox's oid, $3 that of the scheduled table.

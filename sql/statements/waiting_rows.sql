@@ -4,7 +4,8 @@ SELECT to_regnamespace('walpost') IS NOT NULL
 
 -- name: is_installed
 -- Returns whether the table and the functions exist, and whether the session's role may use the table.
-SELECT count(*) > 0 AND EXISTS (SELECT FROM pg_proc WHERE proname = 'release_batch' AND pronamespace = to_regnamespace('walpost')),
+SELECT count(*) > 0 AND EXISTS (
+           SELECT FROM pg_proc WHERE proname = 'release_batch' AND pronargs = 4 AND pronamespace = to_regnamespace('walpost')),
        bool_and(has_table_privilege(c.oid, privilege)) IS TRUE
 FROM pg_class c, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) privilege
 WHERE relname = 'waiting_rows' AND relnamespace = to_regnamespace('walpost')
@@ -14,9 +15,8 @@ WHERE relname = 'waiting_rows' AND relnamespace = to_regnamespace('walpost')
 -- renews its entry, because the key may now belong to another row. A row that is already confirmed is skipped: the
 -- statement of an abandoned connection may run late, after that row was listed and released.
 INSERT INTO walpost.waiting_rows (table_oid, key, outbox, due_at, try_at, utc_offset, slot_name, epoch, commit_lsn)
-SELECT table_oid, key::text[], $3::text, to_timestamp(due),
-       CASE WHEN utc_offset IS NULL THEN '-infinity' ELSE to_timestamp(due) END, utc_offset, $1::text, $2::int8, lsn::pg_lsn
-FROM unnest($4::oid[], $5::text[], $6::float8[], $7::int4[], $8::text[]) listed (table_oid, key, due, utc_offset, lsn)
+SELECT table_oid, key::text[], $3::text, to_timestamp(due), to_timestamp(due), 0, $1::text, $2::int8, lsn::pg_lsn
+FROM unnest($4::oid[], $5::text[], $6::float8[], $7::text[]) listed (table_oid, key, due, lsn)
 WHERE (lsn::pg_lsn < (SELECT confirmed_lsn FROM walpost.checkpoint WHERE slot_name = $1::text AND epoch = $2::int8)) IS NOT TRUE
 ON CONFLICT (table_oid, key) DO UPDATE
 SET (outbox, due_at, try_at, utc_offset, slot_name, epoch, commit_lsn, listed_order, listed_by, release_error)
@@ -29,8 +29,10 @@ DELETE FROM walpost.receipts WHERE stage = 'parked' AND parked_as IN (
     SELECT concat_ws(' ', slot_name, commit_lsn, ordinal, message_id) FROM walpost.parked_messages WHERE id = ANY ($1::int8[]))
 
 -- name: forget
--- $1 the outbox.
-DELETE FROM walpost.waiting_rows WHERE outbox = $1::text
+-- $1 the outbox. The outboxes that serve one table share its entries, whichever of them has listed a row.
+DELETE FROM walpost.waiting_rows
+WHERE (outbox = $1::text OR table_oid::oid IN (SELECT table_oid FROM walpost.definitions WHERE outbox = $1::text))
+  AND table_oid::oid NOT IN (SELECT table_oid FROM walpost.definitions WHERE outbox <> $1::text)
 
 -- name: forget_table
 -- Deletes some entries of the dropped table $1.
@@ -47,9 +49,13 @@ json_build_object(
     'available_at', coalesce(to_char(entry.due_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.MS"Z"'), entry.due_at::text, 'unknown'),
     'is_due', (entry.due_at <= now()) IS TRUE, 'is_rejected', entry.release_error IS NOT NULL)
 
+-- name: is_own
+-- A condition on an entry: no other shard has listed it. Only that shard knows how far it has read the rows of the key.
+NOT (entry.outbox = outbox_name
+     AND entry.slot_name = ANY (ARRAY(SELECT slot_name FROM walpost.checkpoint WHERE slot_name <> own_slot)))
+
 -- name: tables
--- Describes each table that has entries, with a few index lookups. `TableQueue` describes the fields. A row is late after
--- $1 seconds.
+-- Describes each table that has entries, with a few index lookups. `TableQueue` describes the fields.
 WITH RECURSIVE listed (oid) AS (
     (SELECT table_oid FROM walpost.waiting_rows ORDER BY table_oid LIMIT 1)
     UNION ALL
@@ -59,13 +65,21 @@ WITH RECURSIVE listed (oid) AS (
 SELECT json_build_object(
     'oid', listed.oid::oid::int8,
     'is_dropped', NOT EXISTS (SELECT FROM pg_class WHERE oid = listed.oid),
-    'lacks_offset', first.utc_offset IS NULL,
-    'ready_in_seconds', date_part('epoch', least(greatest(first.try_at, now()), now() + interval '1 min') - now()),
-    'is_late', (first.due_at <= late.since) IS TRUE OR EXISTS (
-        SELECT FROM walpost.waiting_rows WHERE table_oid = listed.oid AND release_error IS NOT NULL AND due_at <= late.since)
+    'ready_in_seconds', greatest(least(date_part('epoch', first.try_at) - date_part('epoch', now()), 60), -1e8),
+    'overdue_seconds', least(greatest(date_part('epoch', now()) - date_part('epoch', least(first.due_at, rejected.due_at)), 0), 1e8),
+    'end_of_wal', pg_current_wal_flush_lsn()
     )::text
-FROM listed, (SELECT now() - make_interval(secs => $1::float8) AS since) late,
-     LATERAL (SELECT * FROM walpost.waiting_rows WHERE table_oid = listed.oid ORDER BY try_at, listed_order LIMIT 1) first
+FROM listed
+LEFT JOIN LATERAL (SELECT try_at, due_at FROM walpost.waiting_rows entry
+                   WHERE table_oid = listed.oid AND try_at <= now() + interval '3 s' AND is_own
+                   ORDER BY try_at, listed_order LIMIT 1) first ON true
+LEFT JOIN LATERAL (SELECT due_at FROM walpost.waiting_rows WHERE table_oid = listed.oid AND release_error IS NOT NULL
+                   ORDER BY due_at LIMIT 1) rejected ON true
+WHERE listed.oid IS NOT NULL
+
+-- name: flush_wal
+-- An open transaction can leave the flushed WAL in the middle of a record, which no stream reaches until the next commit.
+SELECT pg_current_xact_id()
 
 -- name: count
 -- Counts up to $2 waiting rows of the tables $1, and returns their earliest due time.
@@ -84,71 +98,102 @@ SELECT (SELECT count(*) FROM (
        (SELECT count(*) FROM (
             SELECT FROM walpost.waiting_rows WHERE table_oid = $1::oid AND release_error IS NOT NULL LIMIT $3::int8) rejected)
 
--- name: set_offset
--- Gives the offset $2 to the entries of the table $1 that have none.
-UPDATE walpost.waiting_rows
-SET utc_offset = $2::int4, due_at = due_at - $2::int4 * interval '1 s', try_at = due_at - $2::int4 * interval '1 s'
-WHERE table_oid = $1::oid AND try_at = '-infinity' AND utc_offset IS NULL
-
 -- name: compare
--- Compares up to 1,000 entries with their rows, and follows the changes. Returns their number and the greatest key.
--- is_row finds an entry's row unless it is marked. The names with the prefix walpost_ cannot be mistaken for its columns.
--- The statistics of a queue are usually outdated, so this and move_rows leave the planner no choice of joins.
+-- Compares the entries in_page with their rows, and follows the changes. `Page` describes the result. is_row finds an
+-- entry's row unless it is marked. The names with the prefix walpost_ cannot be mistaken for its columns. The statistics of
+-- a queue are usually outdated, so this and move_rows leave the planner no choice of joins.
 --
 -- An entry without an unmarked row is dropped only if all older transactions have ended, because a streamed row can still
 -- be invisible. A restore can leave an id from the future.
 WITH entry AS MATERIALIZED (
-    SELECT ctid AS walpost_entry, key AS walpost_key, utc_offset AS walpost_offset, due_at AS walpost_due,
-           listed_order AS walpost_position, try_at <= now() AS walpost_is_ready,
+    SELECT ctid AS walpost_entry, key AS walpost_key, due_at AS walpost_due, try_at AS walpost_try,
+           listed_order AS walpost_position,
            listed_by NOT BETWEEN pg_snapshot_xmin(pg_current_snapshot()) AND pg_snapshot_xmax(pg_current_snapshot())
                AS walpost_is_settled
-    FROM walpost.waiting_rows WHERE table_oid = outbox_oid AND utc_offset IS NOT NULL AND in_page LIMIT 1000
+    FROM walpost.waiting_rows entry WHERE in_page
 ), changed AS MATERIALIZED (
     SELECT entry.*, found.walpost_time
     FROM entry LEFT JOIN LATERAL (SELECT row_due AS walpost_time FROM outbox_messages WHERE is_row LIMIT 1) found ON true
-    WHERE walpost_time IS DISTINCT FROM walpost_due OR walpost_time IS NULL
+    WHERE (walpost_time = walpost_due AND walpost_time <= walpost_try) IS NOT TRUE
 ), dropped AS (
     DELETE FROM walpost.waiting_rows
     WHERE ctid = ANY (ARRAY(SELECT walpost_entry FROM changed WHERE walpost_time IS NULL AND walpost_is_settled))
       AND (listed_order IN (SELECT walpost_position FROM changed)) IS TRUE
+    RETURNING 1
 ), moved AS (
     UPDATE walpost.waiting_rows
     SET due_at = walpost_time, release_error = NULL,
         try_at = coalesce(walpost_time, now() + CASE WHEN walpost_due IS NULL THEN interval '5 min' ELSE interval '5 s' END)
     FROM changed
     WHERE ctid = ANY (ARRAY(SELECT walpost_entry FROM changed)) AND listed_order = walpost_position
-      AND (walpost_time IS NOT NULL OR NOT walpost_is_settled AND (walpost_due IS NOT NULL OR walpost_is_ready))
+      AND (walpost_time IS NOT NULL OR NOT walpost_is_settled AND (walpost_due IS NOT NULL OR walpost_try <= now()))
+    RETURNING 1
 )
-SELECT count(*), (SELECT walpost_key FROM entry ORDER BY 1 DESC LIMIT 1) FROM entry
+SELECT count(*), (SELECT count(*) FROM dropped) + (SELECT count(*) FROM moved),
+       (SELECT walpost_key FROM entry ORDER BY 1 DESC LIMIT 1),
+       (SELECT format('(%L::timestamptz, %s)', walpost_try, walpost_position) FROM entry
+        ORDER BY walpost_try DESC, walpost_position DESC LIMIT 1)
+FROM entry
+
+-- name: page_by_key
+-- The end of a query for the entries that follow the key $1.
+table_oid = outbox_oid AND key > $1::text[] ORDER BY key LIMIT page_size
+
+-- name: page_by_time
+-- The end of a query for the entries that are released next.
+table_oid = outbox_oid AND try_at <= released_until AND is_own ORDER BY try_at, listed_order LIMIT 1000
+
+-- name: due_rows
+-- Reads the rows that have fallen due since window_start, and a few earlier ones, through an index of the outbox.
+(SELECT row_key AS walpost_key, row_due AS walpost_time FROM outbox_messages
+ WHERE is_indexed AND due_column > window_start AND due_column <= window_end ORDER BY index_order LIMIT 20000)
+UNION ALL
+(SELECT row_key, row_due FROM outbox_messages WHERE is_indexed AND due_column <= window_start ORDER BY index_order LIMIT 300)
+
+-- name: page_by_due_rows
+-- The end of a query for the entries whose rows are among due_rows, although they are listed for a later time.
+ctid = ANY (ARRAY(
+    SELECT outdated.ctid FROM (due_rows) due, LATERAL (
+        SELECT ctid FROM walpost.waiting_rows
+        WHERE table_oid = outbox_oid AND key = walpost_key COLLATE "C" AND (due_at > walpost_time) IS TRUE OFFSET 0) outdated
+    LIMIT 1000))
 
 -- name: lock_outbox
--- Returns whether this transaction may release the rows of the table $1. The slot $2 must be streamed, unless it is NULL.
--- Concurrent releases, such as those of several shards, could commit their batches out of order.
-SELECT CASE WHEN $2::text IS NULL OR EXISTS (SELECT FROM pg_get_replication_slots() WHERE slot_name = $2::text AND active)
-            THEN pg_try_advisory_xact_lock(hashtext('walpost scheduled'), $1::oid::int4) ELSE false END
+-- Returns whether this transaction has got the turn to release the rows of the table $1. Concurrent releases, such as
+-- those of several shards, could commit their batches out of order. Returns no row if the slot $2 is not being streamed,
+-- or if it has a queue $3 for the whole table, whose rows have yet to be listed. The slot can be NULL.
+SELECT pg_try_advisory_xact_lock(hashtext('walpost scheduled'), $1::oid::int4)
+WHERE $2::text IS NULL
+   OR EXISTS (SELECT FROM pg_get_replication_slots() WHERE slot_name = $2::text AND active)
+      AND NOT EXISTS (SELECT FROM walpost.parked_messages WHERE slot_name = $2::text AND topic = $3::text)
 
 -- name: released_columns
-SELECT attname::text, source FROM walpost.released_columns($1::oid::regclass, $2::text::name)
+SELECT attname::text, source FROM walpost.released_columns($1::oid::regclass, $2::text::name, $3::text::name)
 
 -- name: release
-SELECT walpost.release_batch($1::text, $2::text, $3::text)
+SELECT walpost.release_batch($1::oid::regclass, $2::text, $3::text, $4::text)
 
 -- name: lock_batch
 -- A row waits until the checkpoint has passed it. Postgres could otherwise send it again, and it would be listed and
--- released twice.
+-- released twice. If this relay is about to record that checkpoint, the rows that are due later wait too.
 SELECT ARRAY(
-    SELECT ctid FROM walpost.waiting_rows entry
-    WHERE table_oid = outbox_oid AND try_at <= now() AND utc_offset IS NOT NULL
-      AND NOT EXISTS (SELECT FROM walpost.checkpoint c
-                      WHERE (c.slot_name, c.epoch) = (entry.slot_name, entry.epoch) AND c.confirmed_lsn <= entry.commit_lsn OFFSET 0)
-    ORDER BY try_at, listed_order LIMIT $1 FOR UPDATE SKIP LOCKED)
+    SELECT ctid FROM (
+        SELECT ctid, try_at, listed_order, is_unconfirmed,
+               bool_or(is_unconfirmed AND slot_name = own_slot) OVER (ORDER BY try_at, listed_order) AS is_behind
+        FROM (SELECT ctid, try_at, listed_order, slot_name, EXISTS (
+                  SELECT FROM walpost.checkpoint c
+                  WHERE (c.slot_name, c.epoch) = (entry.slot_name, entry.epoch) AND c.confirmed_lsn <= entry.commit_lsn
+                  OFFSET 0) AS is_unconfirmed
+              FROM walpost.waiting_rows entry
+              WHERE table_oid = outbox_oid AND try_at <= released_until AND is_own AND is_compared
+              ORDER BY try_at, listed_order LIMIT $1 FOR UPDATE SKIP LOCKED) ready) batch
+    WHERE NOT is_unconfirmed AND is_behind IS NOT TRUE ORDER BY try_at, listed_order)
 
 -- name: move_rows
 -- Deletes the rows that are still due and unmarked, and inserts them again. A row that another transaction has locked is
 -- tried again a second later, so that transaction decides whether it is cancelled.
 WITH entry AS MATERIALIZED (
-    SELECT ctid AS walpost_entry, key AS walpost_key, utc_offset AS walpost_offset, due_at AS walpost_due,
-           listed_order AS walpost_position
+    SELECT ctid AS walpost_entry, key AS walpost_key, due_at AS walpost_due, listed_order AS walpost_position
     FROM walpost.waiting_rows WHERE ctid = ANY ($1) FOR UPDATE SKIP LOCKED
 ), locked AS MATERIALIZED (
     SELECT * FROM entry, LATERAL (
@@ -166,8 +211,11 @@ WITH entry AS MATERIALIZED (
 ), postponed AS (
     UPDATE walpost.waiting_rows SET try_at = now() + interval '1 s'
     WHERE ctid = ANY (ARRAY(SELECT walpost_entry FROM entry EXCEPT SELECT walpost_entry FROM due))
+), inserted AS (
+    INSERT INTO outbox_messages (target_columns) SELECT source_values FROM due ORDER BY walpost_time, walpost_position
+    RETURNING 1
 )
-INSERT INTO outbox_messages (target_columns) SELECT source_values FROM due ORDER BY walpost_time, walpost_position
+SELECT (SELECT count(*) FROM due), (SELECT count(*) FROM inserted)
 
 -- name: reject_row
 UPDATE walpost.waiting_rows SET release_error = $2, try_at = walpost.release_retry_time(due_at) WHERE ctid = ANY ($1)
@@ -186,23 +234,6 @@ WHERE tgrelid = ANY (ARRAY(TABLE family)) AND NOT tgisinternal AND tgtype & 8 > 
 UNION ALL
 SELECT format('its rule %I applies when a row is deleted', rulename) FROM pg_rewrite WHERE ev_class = $1::oid AND ev_type = '4'
 LIMIT 1
-
--- name: has_two_zones
--- Returns whether the newest rows suggest that their two times are written in different zones. No row is then due at its
--- creation, and most differ from it by the same multiple of a quarter hour.
-WITH differences AS (
-    SELECT date_part('epoch', due) - date_part('epoch', created) AS seconds FROM (newest_rows) newest (due, created)
-    WHERE isfinite(due) AND isfinite(created)
-), offsets AS (
-    SELECT round(seconds / 900) AS quarters, count(*) AS matches FROM differences
-    WHERE abs(seconds - round(seconds / 900) * 900) <= 2 AND abs(seconds) <= 14 * 3600 + 2 GROUP BY 1
-)
-SELECT NOT EXISTS (SELECT FROM offsets WHERE quarters = 0)
-   AND EXISTS (SELECT FROM offsets WHERE matches >= 3 AND matches * 2 > (SELECT count(*) FROM differences))
-
--- name: newest_creation
--- Returns the seconds by which the newest creation time, read as UTC, is ahead of the present.
-SELECT date_part('epoch', max(created)) - date_part('epoch', now()) FROM (newest_rows) newest (created) WHERE isfinite(created)
 
 -- name: access
 -- Returns whether the role $1 has the privileges for a release in the table $2, and whether row security applies to it.

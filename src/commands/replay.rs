@@ -185,8 +185,9 @@ fn print_result(
         report["left_out"]["deleted"] = (*deleted).into();
         return Ok(writeln!(out, "{report:#}")?);
     }
-    let SkippedRowCounts { parked, discarded, filtered } = skipped;
-    let left_out = parked + discarded + filtered + tally.skipped + tally.in_own_topic + tally.set_aside + deleted;
+    let SkippedRowCounts { parked, discarded, filtered, not_due } = skipped;
+    let left_out =
+        parked + discarded + filtered + not_due + tally.skipped + tally.in_own_topic + tally.set_aside + deleted;
     writeln!(out, "{} published, {left_out} skipped", counted(tally.rows, "row"))?;
     print_left_out(skipped, tally, *deleted, out)?;
     Ok(())
@@ -197,6 +198,7 @@ fn print_left_out(rows: SkippedRowCounts, tally: &RowCounts, deleted: u64, out: 
         (rows.parked, "parked (`walpost parked list`)"),
         (rows.discarded, "discarded after they were parked"),
         (rows.filtered, "excluded by the publication"),
+        (rows.not_due, "waiting for the due time, or cancelled before it"),
         (tally.skipped, "unsendable, or excluded by the settings (see walpost's log)"),
         (tally.set_aside, "sent to the dead-letter topic"),
         (tally.in_own_topic, "--to names their own topic"),

@@ -116,8 +116,8 @@ async fn run(mut settings: Settings, args: &RunArgs, events: Events) -> Fallible
     );
     let cleanup = CleanupThread::start(&outbox, &status, &shutdown, until_caught_up)?;
     systemd::start(status.clone(), shutdown.clone())?;
-    // A scheduled event must not be used up by a run that only prints it.
-    let releases_scheduled = !args.to_stdout;
+    // A scheduled event must not be used up by a run that only prints it, except in a development database.
+    let releases_scheduled = !args.to_stdout || outbox.is_development;
     let outcome = fleet::run(&outbox, options, releases_scheduled, telemetry, &status, shutdown.clone()).await;
     if until_caught_up && outcome.is_ok() {
         cleanup.finish().await;

@@ -9,12 +9,13 @@ use super::Console;
 use super::console::warn;
 use crate::config::{self, Outbox, Table};
 use crate::database::catalog::TableFacts;
+use crate::database::catalog::scheduled::CatalogEntry;
 use crate::database::rows::creation_time::{self, Readings};
 use crate::database::rows::criteria::{CriteriaError, RowCriteria, RowIds, TimeBound};
 use crate::database::rows::scans::{self, ScanKind};
 use crate::database::state::table_list::some_of;
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::message::outbox::Mapping;
+use crate::message::outbox::{Field, Mapping};
 use crate::names::shell_word;
 use crate::postgres::Client;
 
@@ -145,10 +146,11 @@ pub(super) async fn plan_scan(
     Ok(scan)
 }
 
-/// Prints the warning about a creation time without a zone, once for each command.
+/// Prints the warnings about what a period means in a table, each once for a command.
 #[derive(Default)]
 pub(super) struct ZoneWarning {
     is_printed: bool,
+    has_explained_releases: bool,
 }
 
 impl ZoneWarning {
@@ -164,6 +166,14 @@ impl ZoneWarning {
         {
             self.is_printed = true;
             warn(&warning);
+        }
+        let is_search = readings == Readings::Either;
+        if is_search && !self.has_explained_releases {
+            let has_due_column = mapping.found(Field::AvailableAt).is_some();
+            if has_due_column || CatalogEntry::read(client, table.oid).await?.is_some() {
+                self.has_explained_releases = true;
+                warn("a scheduled event counts as created at its release, not when the application scheduled it");
+            }
         }
         Ok(())
     }

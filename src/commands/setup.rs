@@ -249,6 +249,7 @@ impl Setup<'_> {
         self.install(outbox).await?;
         self.prepare_waiting_rows(outbox).await?;
         self.apply_scheduled(outbox, &scheduled).await?;
+        self.review_scheduled_table(outbox).await?;
         if self.args.failover {
             self.enable_failover(outbox).await?;
         }

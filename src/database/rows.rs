@@ -3,7 +3,8 @@
 pub(crate) mod creation_time;
 pub mod criteria;
 pub(crate) mod due_questions;
-pub(crate) mod due_times;
+pub mod due_rule;
+pub(crate) mod due_zone;
 pub(crate) mod merged_rows;
 pub(crate) mod order;
 pub(crate) mod newest_rows;

@@ -48,6 +48,7 @@ pub(crate) mod automatic;
 mod decision;
 mod delayed_rows;
 mod deleted_rows;
+mod due_rows;
 mod rewritten_history;
 mod execute;
 pub(crate) mod first_rows;

@@ -206,7 +206,7 @@ impl ReplayLayout {
         if let Some(horizon) = sent_at {
             in_range += &format!(" AND ({} OR {chosen})", selection::written_since(horizon));
         }
-        in_range = format!("({in_range}) AND NOT {}", self.is_not_due);
+        in_range = format!("({in_range})");
         let [is_parked, is_discarded, is_withheld] = self.unsent_conditions(client, outbox, chosen).await?;
         // The first selection has settled these two questions for its keys.
         let first_checks = if sent_at.is_none() { self.checks() } else { None };
@@ -223,6 +223,7 @@ impl ReplayLayout {
             ("chosen", chosen),
             ("is_passed", &outbox.passes()),
             ("has_no_receipt", &outbox.has_no_receipt(client).await?),
+            ("is_not_due", &self.is_not_due),
             ("is_parked", &is_parked),
             ("is_discarded", &is_discarded),
             ("is_withheld", &is_withheld),

@@ -14,10 +14,13 @@ use crate::parking::waiting_rows;
 use crate::postgres::{Client, QueryError, grants_command, own_role_sql, query};
 use crate::status::ScheduledStatus;
 
+mod comparison;
 pub(crate) mod due_table;
 pub(crate) mod later_column;
 pub(crate) mod scheduler;
 pub(crate) mod second_table;
+mod stream_time;
+pub(crate) mod trial;
 pub(crate) mod waiting;
 
 use waiting::WaitingRows;
@@ -78,6 +81,11 @@ impl DueEvents {
         }
         Ok(total)
     }
+}
+
+/// Returns the statement after which a release writes the times without a zone as the application does.
+fn zone_setting(zone_sql: &str) -> String {
+    format!("SET LOCAL timezone = {zone_sql}")
 }
 
 fn cannot_release(table_name: &str, cause: &str, remedy: impl Into<String>) -> Diagnosis {

@@ -23,7 +23,7 @@ pub(crate) mod tests;
 mod whole_row;
 
 pub use describe::{EscapedText, QuotedBytes, object_json, row_json};
-pub use due::{Due, Moment, is_history, is_schedule, system_time, utc_offset};
+pub use due::{Due, Moment, is_history, is_schedule, system_time};
 pub use expression::ExpressionError;
 pub use field::Field;
 pub use mapping::{Mapping, UndecidedColumn};

@@ -36,6 +36,9 @@ pub(crate) struct LostSlot {
     pub horizon: u64,
     pub epoch: i64,
     pub last_row: serde_json::Value,
+    /// An SQL literal for the time after which the table's due rows may lack their entries.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage_start: Option<String>,
 }
 
 /// The stored description of a gap.

@@ -6,8 +6,9 @@ use std::collections::HashSet;
 use super::messages::ParkedStore;
 use crate::database::catalog::due_column::Installation;
 use crate::diagnosis::Diagnosis;
-use crate::message::identity::RowKey;
+use crate::message::identity::{IdentityColumns, RowKey};
 use crate::message::outbox::Due;
+use crate::names::quote_ident;
 use crate::postgres::query::{self, Params};
 use crate::postgres::{Client, QueryError};
 use crate::units::Lsn;
@@ -65,11 +66,16 @@ impl ParkedStore {
             &Vec::from_iter(rows.iter().map(|row| row.key.columns().table_oid)),
             &Vec::from_iter(rows.iter().map(|row| row.key.to_array())),
             &Vec::from_iter(rows.iter().map(|row| row.due.at)),
-            &Vec::from_iter(rows.iter().map(|row| row.due.utc_offset)),
             &Vec::from_iter(rows.iter().map(|row| row.commit_lsn)),
         ];
         query::write(client, TABLE).execute(statement!(waiting_rows, insert), params).await.map(drop)
     }
+}
+
+/// Returns the SQL expression for the key of a row's entry. The session must print times in UTC.
+pub(crate) fn key_sql(identity: &IdentityColumns) -> String {
+    let texts = identity.columns.iter().map(|column| format!("format('%s', {})", quote_ident(&column.name)));
+    format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "))
 }
 
 /// Returns whether the table exists. Only an outbox with a due column needs it.
@@ -77,7 +83,7 @@ pub(crate) async fn exists(client: &Client) -> Result<bool, QueryError> {
     query::read(client, "the tables of schema walpost").one(statement!(waiting_rows, exists), &[]).await
 }
 
-/// Deletes the entries of an outbox that is torn down. The rows themselves stay in their tables.
+/// Deletes the entries that only this outbox needs, while its definitions still exist. The rows stay in their tables.
 pub(crate) async fn forget(client: &Client, outbox_name: &str) -> Result<(), QueryError> {
     if exists(client).await? {
         query::write(client, TABLE).execute(statement!(waiting_rows, forget), &[&outbox_name]).await?;

@@ -70,6 +70,11 @@ impl QueryError {
         self.source()?.downcast_ref::<StatementError>()?.server_message()
     }
 
+    /// Like [`QueryError::server_message`], but with the detail unless that quotes values.
+    pub fn server_explanation(&self) -> Option<String> {
+        self.source()?.downcast_ref::<StatementError>()?.server_explanation()
+    }
+
     /// Classifies the failure. Returns `None` if neither the server nor the connection reported it.
     pub fn kind(&self) -> Option<ErrorKind> {
         Some(kind_of(self.source()?.downcast_ref::<StatementError>()?))

@@ -29,11 +29,11 @@ pub(crate) async fn is_emptied(client: &Client) -> Result<bool, QueryError> {
 
 /// Deletes everything that is stored for an outbox, including its parked messages.
 pub(crate) async fn forget(client: &Client, slot: &str) -> Result<(), QueryError> {
+    waiting_rows::forget(client, slot).await?;
     receipts::forget(client, slot, false).await?;
     interval::end(client, slot, None).await?;
     pre_slot_rows::forget(client, slot).await?;
     take_over::forget(client, slot).await?;
-    waiting_rows::forget(client, slot).await?;
     query::write(client, PARKED).execute(statement!(development, delete_parked), &[&slot]).await?;
     topics::forget(client, slot).await?;
     checkpoint::end(client, slot).await?;

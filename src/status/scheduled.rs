@@ -1,11 +1,12 @@
 //! The scheduled events that are waiting, as the status shows them.
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
 use super::Telemetry;
-use crate::units::counted;
+use crate::units::{Lsn, counted};
 
 /// The field `scheduled` of the status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,15 @@ impl ScheduledStatus {
 }
 
 impl Telemetry {
+    /// Notes the position before which every row is settled, so that no release overtakes a row that is still in the WAL.
+    pub(crate) fn set_stream_position(&self, position: Lsn) {
+        self.stream_position.store(position.0, Ordering::Relaxed);
+    }
+
+    pub(crate) fn stream_position(&self) -> Lsn {
+        Lsn(self.stream_position.load(Ordering::Relaxed))
+    }
+
     /// Shows the waiting events. `None` means that the outbox has no place for them, or that they could not be counted.
     pub(crate) fn scheduled(&self, scheduled: Option<ScheduledStatus>) {
         self.metrics.scheduled_events.set(scheduled.as_ref().map_or(0, |it| it.events.cast_signed()));

@@ -299,6 +299,7 @@ impl<'a, S: Transport> Session<'a, S> {
             self.checkpoint_tracker.on_rows_settled();
         }
         let confirmable = self.confirmable();
+        self.telemetry.set_stream_position(confirmable);
         debug_assert!(confirmable >= self.checkpoint_tracker.confirmed, "the watermark never moves back");
         debug_assert!(
             self.publisher.tracker().oldest_commit_lsn().is_none_or(|unsettled| confirmable <= unsettled),

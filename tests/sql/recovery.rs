@@ -181,6 +181,7 @@ async fn a_reader_sees_only_rows_committed_before_it_created_the_slot() {
         condition: &at_risk,
         order_by: Some("id"),
         mark: None,
+        standing: None,
         successors: None,
     };
     reader.open(&selection.sql(), relation.clone()).await.unwrap();

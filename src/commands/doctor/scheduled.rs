@@ -6,11 +6,13 @@ use crate::database::catalog::due_column::{self, Installation};
 use crate::database::catalog::scheduled::{self, ScheduledTable};
 use crate::database::catalog::{self, TableFacts};
 use crate::database::encoding;
-use crate::database::rows::due_questions;
+use crate::database::rows::{due_questions, due_zone};
 use crate::diagnosis::ErrorChainText as _;
 use crate::features::cleanup::partitions::days;
 use crate::features::scheduled::second_table::{REINSTALL, has_function};
-use crate::features::scheduled::{COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, due_table, rejection_remedy};
+use crate::features::scheduled::{
+    COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, due_table, rejection_remedy, trial,
+};
 use crate::names::quote_ident;
 use crate::parking::waiting_rows;
 use crate::postgres::{Client, QueryError, grants_command_for};
@@ -18,6 +20,7 @@ use crate::units::counted;
 
 const SCHEDULE: &str = "table.schedule";
 const WHY: &str = "a scheduled event is published only after the relay has released it";
+const NEVER: &str = "future rows are never released";
 /// The columns that only one of the tables needs. A ring may have replaced the outbox from which the table was copied.
 const OWN_COLUMNS: [&str; 5] = ["available_at", "release_order", "release_error", "release_retry_at", "ring_part"];
 
@@ -43,6 +46,9 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
     }
     if let Some(own) = catalog::tables_with_oids(client, &[scheduled.oid]).await?.first() {
         checks.extend(columns(facts, own));
+    }
+    if let Some(obstacle) = trial::obstacle(client, &scheduled.name, &facts.sql()).await? {
+        checks.push(CheckResult::of(CheckSeverity::Fail, SCHEDULE, NEVER, obstacle));
     }
     checks.extend(timestamp(client, table, &scheduled).await?);
     if let Some(lost) = scheduled.lost_columns() {
@@ -81,10 +87,16 @@ async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Res
     if let Some(problem) = due_column::unusable(table, facts) {
         return Ok(vec![CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_START, problem)]);
     }
+    if let Some(question) = due_zone::question(client, table, facts).await? {
+        let why = "walpost cannot tell when a row is due, so it releases none";
+        return Ok(vec![CheckResult::of(CheckSeverity::Fail, SCHEDULE, why, question)]);
+    }
     let name = facts.sql();
-    let effect = due_column::deletion_effect(client, facts).await?;
-    let why = "future rows are never released";
-    let mut checks = Vec::from_iter(effect.map(|effect| CheckResult::of(CheckSeverity::Fail, SCHEDULE, why, effect)));
+    let mut obstacle = due_column::deletion_effect(client, facts).await?;
+    if obstacle.is_none() {
+        obstacle = trial::obstacle(client, &name, &name).await?;
+    }
+    let mut checks = Vec::from_iter(obstacle.map(|why| CheckResult::of(CheckSeverity::Fail, SCHEDULE, NEVER, why)));
     if is_first_look && let Some(question) = due_questions::cancelling_column(client, table, facts).await? {
         let why = "a cancelled event would be published, so `walpost setup` asks for a decision";
         checks.push(CheckResult::of(CheckSeverity::Warn, SCHEDULE, why, question));

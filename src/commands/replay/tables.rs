@@ -159,6 +159,7 @@ impl ChosenRows {
             parked: sum(|it| it.parked),
             discarded: sum(|it| it.discarded),
             filtered: sum(|it| it.filtered),
+            not_due: sum(|it| it.not_due),
         }
     }
 
@@ -197,7 +198,7 @@ impl Selector<'_> {
         }
         let condition = criteria.sql(facts, mapping, Readings::Either)?;
         let scan = plan_scan(session, facts, mapping, criteria, &condition).await?;
-        let is_not_due = replay::not_due::condition(session, table, &outbox).await?;
+        let is_not_due = replay::not_due::condition(table, &outbox)?;
         let mut rows = replay::rows(session, &outbox, criteria, &is_not_due, scan, rules).await?;
         if rows.has_matches() {
             self.missing.note_rows(session, (facts, mapping), criteria, &condition, scan).await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::{new_relay, scheduled, telemetry_of};
 use crate::background;
@@ -25,15 +26,22 @@ pub(super) async fn run(
     status: &ProcessStatus,
     mut shutdown: Shutdown,
 ) -> Fallible<bool> {
+    let began = Instant::now();
     let events = match run_relays(outbox, options, &telemetry, status, &shutdown).await? {
         RunOutcome::CaughtUp(Some(events)) if releases_scheduled => events,
+        RunOutcome::CaughtUp(Some(_)) => {
+            tracing::warn!(
+                "scheduled events that are due are not printed, because --to-stdout releases them only with --dev"
+            );
+            return Ok(true);
+        }
         outcome => return Ok(matches!(outcome, RunOutcome::CaughtUp(_))),
     };
     let mut released = 0;
     let release = tokio::select! {
         biased;
         () = shutdown.asked() => return Ok(false),
-        release = alive(&telemetry, scheduled::release_due(outbox, *events, &mut released)) => release,
+        release = alive(&telemetry, scheduled::release_due(outbox, *events, began, &mut released)) => release,
     };
     let mut has_caught_up = true;
     if released > 0 {

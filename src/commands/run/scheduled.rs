@@ -1,7 +1,7 @@
 //! Releases the due events for `run --until-caught-up`. The relay must have caught up before, because that
 //! shows that its slot will receive the rows.
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::config::Settings;
 use crate::connect;
@@ -13,8 +13,13 @@ use crate::features::scheduled::{APPLICATION_NAME, BATCH_PAUSE, BATCH_ROWS};
 use crate::features::scheduled::{DueEvents, late_row};
 use crate::postgres::{Client, QueryError};
 
-/// Adds the number of moved rows to `released`, even if a later batch fails.
-pub(super) async fn release_due(settings: &Settings, events: DueEvents, released: &mut i64) -> Fallible {
+/// Adds the number of moved rows to `released`, even if a later batch fails. `began` is the start of the run.
+pub(super) async fn release_due(
+    settings: &Settings,
+    events: DueEvents,
+    began: Instant,
+    released: &mut i64,
+) -> Fallible {
     let (_, session) = connect::postgres(settings, APPLICATION_NAME).await?;
     // Postgres streams a transaction only once it is flushed.
     checkpoint::make_durable(&session, settings.postgres.wait_until_visible).await?;
@@ -25,16 +30,21 @@ pub(super) async fn release_due(settings: &Settings, events: DueEvents, released
         return Err(Failure::diagnosed(FailureKind::of_sqlstate(error.sqlstate()), why));
     }
     match events.waiting {
-        Some(waiting) => release_waiting_rows(&session, waiting, released).await,
+        Some(waiting) => release_waiting_rows(&session, waiting, began, released).await,
         None => Ok(()),
     }
 }
 
-async fn release_waiting_rows(client: &Client, mut waiting: WaitingRows, released: &mut i64) -> Fallible {
+async fn release_waiting_rows(
+    client: &Client,
+    mut waiting: WaitingRows,
+    began: Instant,
+    released: &mut i64,
+) -> Fallible {
     // The number of entries bounds the rounds, so that rows which fall due later cannot keep the run from ending.
-    let mut remaining = waiting.compare_all(client).await?;
+    let mut remaining = waiting.compare_all(client, began).await?;
     while remaining > 0 {
-        let round = waiting.release(client, None).await?;
+        let round = waiting.release(client).await?;
         *released += round.released;
         remaining -= BATCH_ROWS;
         if !round.was_full || remaining <= 0 {

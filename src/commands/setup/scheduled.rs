@@ -17,6 +17,7 @@ use crate::postgres::Client;
 use crate::sql::{block, fill, indented, without_comments};
 
 pub(super) const RELEASE_FILE: &str = include_str!("../../../sql/017_release.sql");
+const SCHEDULED_FILE: &str = include_str!("../../../sql/125_scheduled.sql");
 /// Postgres truncates a longer name.
 const NAME_BYTES_MAX: usize = 63;
 
@@ -137,8 +138,15 @@ async fn check(client: Option<&Client>, outbox: &Outbox, facts: &TableFacts, nam
 fn creation(outbox: &str, scheduled: &str) -> SetupStep {
     let words = [("outbox_messages", outbox), ("outbox_messages_scheduled", scheduled)];
     let title = format!("table {scheduled} and function walpost.release_scheduled()");
-    let sql = without_comments(RELEASE_FILE) + "\n" + &fill(include_str!("../../../sql/125_scheduled.sql"), &words);
+    let sql = without_comments(RELEASE_FILE) + "\n" + &fill(SCHEDULED_FILE, &words);
     SetupStep::todo(SetupObjectKind::Piece, title, sql)
+}
+
+/// Returns the step that replaces only the functions, which are the same for every outbox.
+pub(super) fn functions() -> SetupStep {
+    let start = SCHEDULED_FILE.find("CREATE OR REPLACE FUNCTION").expect("the script ends with its function");
+    let sql = [RELEASE_FILE, &SCHEDULED_FILE[start..]].map(without_comments).join("\n");
+    SetupStep::todo(SetupObjectKind::Piece, "new version of function walpost.release_scheduled()".to_owned(), sql)
 }
 
 fn grants(outbox: &str, scheduled: &str, role: &str) -> SetupStep {

@@ -3,16 +3,20 @@
 
 use std::collections::HashSet;
 
-use super::scheduled::{RELEASE_FILE, ScheduledPlan, insert_grants};
+use super::scheduled::{RELEASE_FILE, ScheduledPlan, functions, insert_grants};
 use super::{Setup, SetupArgs, print};
 use crate::config::{Outbox, Table, TableState};
 use crate::database::catalog::due_column::{self, DueColumnFacts, Installation};
+use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::catalog::setup_plan::{SetupObjectKind, SetupStep};
 use crate::database::catalog::{self, TableFacts, columns};
-use crate::database::rows::{due_questions, due_times};
+use crate::database::rows::{due_questions, due_zone};
 use crate::database::slot_admin::refuse_if;
+use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
+use crate::features::scheduled::{second_table, trial};
 use crate::names::quote_ident;
+use crate::parking::waiting_rows;
 use crate::sql::{block, without_comments};
 
 impl Setup<'_> {
@@ -32,22 +36,42 @@ impl Setup<'_> {
             if !due_column::is_mapped(table, facts) {
                 continue;
             }
-            let is_missing = Installation::read(self.client).await? == Installation::Missing;
-            let problem = due_column::unusable(table, facts).or(due_column::deletion_effect(self.client, facts).await?);
-            if is_first_look || is_missing {
+            let problem = self.obstacle(table, facts).await?;
+            if is_first_look || !waiting_rows::exists(self.client).await? {
                 refuse_if(problem)?;
             } else if let Some(problem) = problem {
                 self.warn_about_column(&problem.to_string())?;
             }
-            if is_missing {
-                match due_times::two_zones(self.client, table, facts, &columns::mapping(table, facts)?).await {
-                    // Streaming needs no privilege on the table.
-                    Err(error) if error.sqlstate() == Some("42501") => {}
-                    question => refuse_if(question?)?,
-                }
-            }
+            // No relay starts without the zone, so this must precede an upgrade of the schema.
+            refuse_if(due_zone::question(self.client, table, facts).await?)?;
         }
         Ok(())
+    }
+
+    /// Returns why the rows of a table could not be released, even with the right zone.
+    async fn obstacle(&self, table: &Table, facts: &TableFacts) -> Fallible<Option<Diagnosis>> {
+        if let Some(problem) = due_column::unusable(table, facts) {
+            return Ok(Some(problem));
+        }
+        if let Some(effect) = due_column::deletion_effect(self.client, facts).await? {
+            return Ok(Some(effect));
+        }
+        Ok(trial::obstacle(self.client, &facts.sql(), &facts.sql()).await?)
+    }
+
+    /// Replaces the function of an earlier release, and tries a release, if the outbox has a scheduled table.
+    pub(super) async fn review_scheduled_table(&mut self, outbox: &Outbox) -> Fallible {
+        if second_table::has_outdated_function(self.client).await? {
+            self.apply_scheduled(outbox, &ScheduledPlan { steps: vec![functions()], warning: None }).await?;
+        }
+        if self.args.at_start {
+            return Ok(());
+        }
+        let Some(table) = ScheduledTable::of_outbox(self.client, outbox).await? else { return Ok(()) };
+        match trial::obstacle(self.client, &table.name, &table.outbox.sql()).await? {
+            Some(problem) => self.warn_about_column(&problem.to_string()),
+            None => Ok(()),
+        }
     }
 
     /// Creates what the waiting rows of the outbox's tables need. The tables and the schema `walpost` must exist.

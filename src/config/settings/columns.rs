@@ -76,9 +76,9 @@ pub(super) const TIME_ZONE: Setting = Setting::new(
         c.main.columns.time_zone = Some(name.to_owned());
         Ok(name.to_owned())
     }),
-    "The time zone in which the application writes columns.available_at, if that column has no zone",
+    "The time zone in which the application writes columns.available_at. It is required if that column has no zone",
 )
-.unset("walpost derives the zone from each row's creation time", "\"Europe/Berlin\"");
+.unset("walpost refuses a due column without a zone", "\"Europe/Berlin\"");
 
 pub(super) const SCHEMA_ID: Setting = column!(
     schema_id,

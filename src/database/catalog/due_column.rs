@@ -1,13 +1,13 @@
-//! Decides whether the rows of a table can wait for their due time, and describes that column in SQL. The rule itself is
-//! in `src/message/outbox/due.rs`.
+//! Decides whether the rows of a table can wait for their due time, and describes that column in SQL. The rule for a
+//! streamed row is in `src/message/outbox/due.rs`, and that for a row of the table in `src/database/rows/due_rule.rs`.
 
 use super::{ColumnFacts, GeneratedKind, TableFacts, columns};
 use crate::config::{InferredColumn, Preset, Table};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping, is_schedule};
 use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::oid::{DATE, INTEGERS, TIMES, TIMESTAMP, TIMESTAMPTZ};
-use crate::postgres::{Client, QueryError, grants_command, query};
+use crate::pgoutput::oid::{DATE, INTEGERS, TIMES, TIMESTAMP};
+use crate::postgres::{Client, DEFAULT_ZONE, QueryError, grants_command, query};
 
 /// The alternative to every remedy for a due column.
 pub(crate) const OR_IGNORE: &str = "or set columns.available_at = \"\" to publish every row when it commits";
@@ -16,73 +16,65 @@ pub(crate) const OR_IGNORE: &str = "or set columns.available_at = \"\" to publis
 #[derive(Clone, Debug)]
 pub(crate) struct DueColumnFacts {
     pub column: ColumnFacts,
-    /// The quoted column of the creation time, if it is a timestamp without a zone.
-    pub local_creation: Option<String>,
-    /// The quoted column of the creation time, if it is a timestamp with a zone.
-    absolute_creation: Option<String>,
-    zone: Option<String>,
+    /// The column of the creation time, if it has a time of day.
+    pub created: Option<ColumnFacts>,
+    /// An SQL expression for the zone of the times that have none.
+    pub zone: Option<String>,
 }
 
 impl DueColumnFacts {
     pub(crate) fn of(table: &Table, facts: &TableFacts, mapping: &Mapping) -> Option<DueColumnFacts> {
         let column = facts.column(mapping.column_name(Field::AvailableAt)?)?.clone();
         let created = mapping.column_name(Field::CreatedAt).and_then(|name| facts.column(name));
-        let creation_of = |type_oid| created.filter(|it| it.value_type_oid == type_oid).map(|it| quote_ident(&it.name));
         Some(DueColumnFacts {
             column,
-            local_creation: creation_of(TIMESTAMP),
-            absolute_creation: creation_of(TIMESTAMPTZ),
-            zone: table.own.columns.time_zone.clone(),
+            created: created.filter(|column| has_time_of_day(column)).cloned(),
+            zone: zone_sql(table),
         })
     }
 
-    fn has_no_zone(&self) -> bool {
-        matches!(self.column.value_type_oid, DATE | TIMESTAMP)
+    /// Returns whether `columns.time_zone` is needed, but not set.
+    pub(crate) fn lacks_zone(&self) -> bool {
+        has_no_zone(&self.column) && self.zone.is_none()
     }
 
-    /// Returns whether the zone must be derived from the creation time.
-    pub(crate) fn needs_offset(&self) -> bool {
-        self.has_no_zone() && self.zone.is_none()
+    /// Returns the SQL expression for a row's due time. A row without one has always been due.
+    pub(crate) fn sql(&self) -> String {
+        format!("coalesce({}, '-infinity')", self.time_in(&self.column))
     }
 
-    /// Returns the SQL expression for a row's due time, given one for its offset in seconds.
-    pub(crate) fn sql(&self, offset: &str) -> String {
-        let name = quote_ident(&self.column.name);
-        let time = if INTEGERS.contains(&self.column.value_type_oid) {
+    /// Returns the SQL expression for the time in one of the table's columns.
+    pub(crate) fn time_in(&self, column: &ColumnFacts) -> String {
+        let name = quote_ident(&column.name);
+        if INTEGERS.contains(&column.value_type_oid) {
             let unit = format!(
                 "CASE WHEN {name} < 1e11 THEN 1 WHEN {name} < 1e14 THEN 1e3 WHEN {name} < 1e17 THEN 1e6 ELSE 1e9 END"
             );
-            format!("to_timestamp(greatest({name}, 0) / {unit})")
-        } else if self.has_no_zone() {
-            format!("{name}::timestamp AT TIME ZONE {}", self.zone_sql(offset))
-        } else {
-            name
-        };
-        format!("coalesce({time}, '-infinity')")
-    }
-
-    /// Returns the SQL condition that a row is due more than two seconds after both the present and its creation.
-    pub(crate) fn is_future(&self, offset: &str) -> String {
-        if !is_time(&self.column) {
-            return "false".to_owned();
+            return format!("to_timestamp(CASE WHEN {name} < 0 THEN 0 ELSE {name} END / {unit})");
         }
-        let local = self.local_creation.iter().map(|time| format!("{time} AT TIME ZONE {}", self.zone_sql(offset)));
-        let times = Vec::from_iter(local.chain(self.absolute_creation.clone()).chain(["now()".to_owned()]));
-        format!("{} > greatest({}) + interval '2 s'", self.sql(offset), times.join(", "))
-    }
-
-    /// Returns the SQL expression for the present time as the application writes it, if the due time has no zone.
-    pub(crate) fn local_now(&self, offset: &str) -> Option<String> {
-        self.has_no_zone().then(|| format!("now() AT TIME ZONE {}", self.zone_sql(offset)))
-    }
-
-    fn zone_sql(&self, offset: &str) -> String {
+        if !has_no_zone(column) {
+            return name;
+        }
+        let in_zone = |zone: &str| format!("({name}::timestamp AT TIME ZONE {zone})");
         match &self.zone {
-            // The colon keeps Postgres from reading a name such as CET as an abbreviation.
-            Some(zone) => quote_literal(&format!(":{zone}")),
-            None => format!("make_interval(secs => {offset})"),
+            Some(zone) => in_zone(zone),
+            // This is a creation time or a mark. The later reading makes a row ordinary in case of doubt.
+            None => format!("greatest({}, {})", in_zone("'UTC'"), in_zone(DEFAULT_ZONE)),
         }
     }
+}
+
+/// Returns `columns.time_zone` as an SQL literal. The colon keeps Postgres from reading CET as an abbreviation.
+pub(crate) fn zone_sql(table: &Table) -> Option<String> {
+    table.own.columns.time_zone.as_ref().map(|zone| quote_literal(&format!(":{zone}")))
+}
+
+pub(crate) fn has_no_zone(column: &ColumnFacts) -> bool {
+    matches!(column.value_type_oid, DATE | TIMESTAMP)
+}
+
+pub(crate) fn has_time_of_day(column: &ColumnFacts) -> bool {
+    is_time(column) && column.value_type_oid != DATE
 }
 
 /// Returns whether the table has a due time, even one that walpost cannot use.
@@ -90,32 +82,50 @@ pub(crate) fn is_mapped(table: &Table, facts: &TableFacts) -> bool {
     columns::mapping(table, facts).is_ok_and(|mapping| mapping.found(Field::AvailableAt).is_some())
 }
 
-/// Returns why a future row of this table could be published early, or could not be found again.
+/// Returns why the table's due time is no time, or why a waiting row could not be found again.
 pub(crate) fn unusable(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
     let mapping = columns::mapping(table, facts).ok()?;
     let found = mapping.found(Field::AvailableAt)?.name();
     let name = facts.sql();
-    let Some(due) = DueColumnFacts::of(table, facts, &mapping).filter(|due| is_time(&due.column)) else {
+    if !DueColumnFacts::of(table, facts, &mapping).is_some_and(|due| is_time(&due.column)) {
         return Some(Diagnosis::new(
             format!("the due time {found} of {name} is not a whole column with a timestamp or an integer"),
             format!("name such a column in columns.available_at, {OR_IGNORE}"),
         ));
-    };
-    if !columns::identity(table, facts).is_unique {
-        return Some(Diagnosis::new(
+    }
+    let identity = columns::identity(table, facts);
+    if identity.is_unique {
+        return None;
+    }
+    let key = identity.names();
+    Some(match facts.columns.iter().find(|column| column.key && !key.contains(&column.name)) {
+        Some(changing) => Diagnosis::new(
+            format!(
+                "{name} has the due time {found}, but its primary key includes {}, which can change while a row waits",
+                quote_ident(&changing.name)
+            ),
+            format!("replace the primary key with one that lacks this column, {OR_IGNORE}"),
+        ),
+        None => Diagnosis::new(
             format!("{name} has the due time {found}, but no primary key by which a waiting row could be found"),
             format!("add a primary key, {OR_IGNORE}"),
-        ));
-    }
-    (due.needs_offset() && due.local_creation.is_none())
-        .then(|| unknown_zone(facts, &due, "the table has no creation time of the same type that would reveal it"))
+        ),
+    })
 }
 
-pub(crate) fn unknown_zone(facts: &TableFacts, due: &DueColumnFacts, why: &str) -> Diagnosis {
-    Diagnosis::new(
-        format!("the due time {} of {} has no time zone, and {why}", quote_ident(&due.column.name), facts.sql()),
-        format!("set columns.time_zone to the zone in which the application writes it, such as \"UTC\", {OR_IGNORE}"),
-    )
+/// Asks for `columns.time_zone` if the table needs it. Nothing may compare its due times with the present until then.
+pub(crate) fn unknown_zone(table: &Table, facts: &TableFacts) -> Option<Diagnosis> {
+    let due = DueColumnFacts::of(table, facts, &columns::mapping(table, facts).ok()?)?;
+    if !due.lacks_zone() {
+        return None;
+    }
+    Some(Diagnosis::new(
+        format!("the due time {} of {} has no time zone", quote_ident(&due.column.name), facts.sql()),
+        format!(
+            "set columns.time_zone to the zone in which the application writes it, which `walpost doctor` proposes, \
+             {OR_IGNORE}"
+        ),
+    ))
 }
 
 /// Returns the columns that could be the due time, unless the table has one or a setting has decided against it.
@@ -155,7 +165,8 @@ pub(crate) fn with_later_column(table: &Table, facts: &TableFacts) -> Option<Tab
     let mut table = table.clone();
     let chosen = InferredColumn { column: name.to_owned(), by_name: false };
     table.own.columns.inferred.as_mut()?.fields.insert(name.to_owned(), Some(chosen));
-    (is_mapped(&table, facts) && unusable(&table, facts).is_none()).then_some(table)
+    let problem = unusable(&table, facts).or(unknown_zone(&table, facts));
+    (is_mapped(&table, facts) && problem.is_none()).then_some(table)
 }
 
 pub(crate) fn is_time(column: &ColumnFacts) -> bool {
@@ -195,7 +206,7 @@ impl Installation {
     /// Returns why the rows of a table cannot be listed.
     pub(crate) fn problem(self, table_name: &str) -> Option<Diagnosis> {
         let state = match self {
-            Installation::Missing => "is not set up",
+            Installation::Missing => "is not set up for this release",
             Installation::NotPermitted => "may not be used by this role",
             Installation::Usable => return None,
         };

@@ -26,6 +26,8 @@ pub struct ScheduledTable {
     pub outbox: Box<TableFacts>,
     /// The outbox's column for the creation time.
     pub created_at: String,
+    /// `columns.time_zone` as an SQL literal.
+    pub zone: Option<String>,
     /// The columns for the release that the table has lost.
     pub missing_columns: Vec<String>,
 }
@@ -45,12 +47,14 @@ impl ScheduledTable {
     ) -> Result<Option<ScheduledTable>, QueryError> {
         let Some(found) = CatalogEntry::read(client, outbox_oid).await? else { return Ok(None) };
         let Some(facts) = super::tables_with_oids(client, &[outbox_oid]).await?.pop() else { return Ok(None) };
-        let mapping = columns::mapping(&outbox.of_table(&facts.schema, &facts.name), &facts).ok();
+        let table = outbox.of_table(&facts.schema, &facts.name);
+        let mapping = columns::mapping(&table, &facts).ok();
         let mapped = mapping.as_ref().and_then(|mapping| mapping.column_name(Field::CreatedAt));
         Ok(Some(ScheduledTable {
             oid: found.oid,
             name: name_for(&facts.table_name()).to_string(),
             created_at: mapped.map_or(CREATED_AT, |name| name).to_owned(),
+            zone: super::due_column::zone_sql(&table),
             outbox: Box::new(facts),
             missing_columns: found.missing_columns,
         }))

@@ -26,7 +26,7 @@ const FORMAT_6: &[WantedTable] = &[
     ("last_rows", "", READ_AND_WRITE),
 ];
 const ADDED_BY_FORMAT_7: &[WantedTable] = &[
-    ("checkpoint", "server_started_at rewound_at", ""),
+    ("checkpoint", "server_started_at rewound_at confirmed_at", ""),
     ("topics", "", READ_AND_WRITE),
     ("columns", "", READ_AND_WRITE),
 ];

@@ -3,8 +3,8 @@
 
 use heck::ToSnakeCase as _;
 
-use super::due_times::OffsetQuery;
-use super::newest_rows;
+use super::due_rule::DueRule;
+use super::{due_zone, newest_rows};
 use crate::config::Table;
 use crate::database::catalog::due_column::{self, DueColumnFacts};
 use crate::database::catalog::row_filter::RowFilter;
@@ -98,11 +98,13 @@ async fn future_condition(client: &Client, table: &Table, facts: &TableFacts, co
     let mut table = table.clone();
     table.own.columns.available_at = vec![column.name.clone()];
     let mapping = columns::mapping(&table, facts).ok()?;
-    let offset = match OffsetQuery::of(&table, facts, &mapping) {
-        Some(query) => query.run(client).await.ok()?,
-        None => 0,
-    };
-    Some(DueColumnFacts::of(&table, facts, &mapping)?.is_future(&offset.to_string()))
+    let mut due = DueColumnFacts::of(&table, facts, &mapping)?;
+    if due.lacks_zone() {
+        // A wrong offset can only raise or omit a question.
+        let offset = due_zone::creation_offset(client, facts, &mapping, &due).await.ok()?;
+        due.zone = Some(format!("interval '{} s'", offset.unwrap_or(0)));
+    }
+    Some(DueRule::of_column(&due, facts, &mapping)?.is_future())
 }
 
 /// Asks about a column with which the application may cancel a waiting row, unless the row filter names it.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::due_rule::Standing;
 use super::reader::TableRow;
 use crate::pgoutput::{Relation, Row, Value};
 
@@ -12,7 +13,7 @@ pub(crate) struct MergedRows {
     relation: Arc<Relation>,
     order_column: usize,
     /// Each row follows its value in the order column.
-    rows: Vec<(i64, Row)>,
+    rows: Vec<(i64, TableRow)>,
     returned: usize,
     /// A row of the cursor that has yet to be returned.
     held: Option<TableRow>,
@@ -29,7 +30,7 @@ impl MergedRows {
 
     /// Adds a row, and returns its position. Returns `None` if it has none, or if its table has changed in another way
     /// than by new columns that are not `mapped`.
-    pub(crate) fn add(&mut self, row: &Row, mapped: &[String]) -> Option<i64> {
+    pub(crate) fn add(&mut self, row: &Row, standing: Standing, mapped: &[String]) -> Option<i64> {
         let streamed = &row.relation.columns;
         let (old, new) = self.relation.columns.split_at_checked(streamed.len())?;
         let fits = old.iter().zip(streamed).all(|(a, b)| a.name == b.name && a.type_oid == b.type_oid)
@@ -41,7 +42,8 @@ impl MergedRows {
         let values = row.values.iter().cloned().chain(new.iter().map(|_| Value::Null)).collect();
         // The original frame would retain the connection's whole buffer.
         let frame = Bytes::copy_from_slice(&row.frame);
-        self.rows.push((position, Row { relation: self.relation.clone(), frame, values }));
+        let row = Row { relation: self.relation.clone(), frame, values };
+        self.rows.push((position, TableRow { row, marked: false, standing }));
         Some(position)
     }
 
@@ -68,6 +70,6 @@ impl MergedRows {
             return self.held.take();
         };
         self.returned += 1;
-        Some(TableRow { row: row.clone(), marked: false })
+        Some(row.clone())
     }
 }

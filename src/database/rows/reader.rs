@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::due_rule::Standing;
 use super::merged_rows::MergedRows;
 use crate::database::catalog::TableFacts;
 use crate::names::quote_literal;
@@ -63,6 +64,8 @@ pub struct TableRow {
     pub row: Row,
     /// The boolean that follows the relation's columns, or false if none was selected.
     pub marked: bool,
+    /// The value that follows that boolean, if any.
+    pub standing: Standing,
 }
 
 impl TableReader {
@@ -168,7 +171,7 @@ impl TableReader {
     }
 
     /// Opens a cursor for `select`, and closes any previous one. The statement must return the columns of `relation`,
-    /// optionally followed by one boolean. Fails if the role may not read the table.
+    /// optionally followed by those of [`TableRow`]. Fails if the role may not read the table.
     pub async fn open(&mut self, select: &str, relation: Arc<Relation>) -> Result<(), ConnectError> {
         self.declare("NO SCROLL", select, relation).await
     }
@@ -294,12 +297,17 @@ fn table_row(body: Bytes, relation: &Arc<Relation>) -> Result<TableRow, Connecti
         let text = format!("a row has {} values for {columns} columns", values.len());
         return Err(ProtocolError::Other(text).into());
     }
-    let mark = values.drain(columns..).next();
-    let marked = match mark {
-        Some(Value::Text(range)) => body.get(range) == Some(b"t"),
-        Some(Value::Null) | None => false,
+    let more = values.split_off(columns);
+    let text = |index: usize| match more.get(index)? {
+        Value::Text(range) => body.get(range.clone()),
+        Value::Null => None,
     };
-    Ok(TableRow { row: Row { relation: Arc::clone(relation), frame: body, values }, marked })
+    let marked = text(0) == Some(b"t");
+    let standing = match text(1) {
+        Some(text) => Standing::parse(text).ok_or(ProtocolError::Other("a row has an invalid due time".to_owned()))?,
+        None => Standing::Ordinary,
+    };
+    Ok(TableRow { row: Row { relation: Arc::clone(relation), frame: body, values }, marked, standing })
 }
 
 #[cfg(test)]

@@ -290,6 +290,8 @@ pub struct RowSelection<'a> {
     /// An SQL expression that is NULL if a polling relay has not published the row. Whether it is set is selected after
     /// the columns. `None` if the table has no mark.
     pub mark: Option<&'a str>,
+    /// An SQL expression for the row's [`Standing`](super::due_rule::Standing), which is selected last.
+    pub standing: Option<&'a str>,
     pub successors: Option<Successors<'a>>,
 }
 
@@ -305,7 +307,12 @@ impl RowSelection<'_> {
     /// Builds the SELECT statement.
     pub fn sql(&self) -> String {
         let mut columns: Vec<String> = self.columns.iter().map(|column| quote_ident(&column.name)).collect();
-        columns.extend(self.mark.map(|mark| format!("{mark} IS NOT NULL")));
+        match (self.mark, self.standing) {
+            (Some(mark), _) => columns.push(format!("{mark} IS NOT NULL")),
+            (None, Some(_)) => columns.push("false".to_owned()),
+            (None, None) => {}
+        }
+        columns.extend(self.standing.map(str::to_owned));
         let (columns, table) = (columns.join(", "), self.table.sql());
         let mut words = vec![
             ("columns", &*columns),

@@ -8,8 +8,8 @@
 use crate::database::state::checkpoint::COMPARABLE;
 use crate::features::evidence::InspectedOutbox;
 use crate::message::outbox::{Field, FieldReader};
-use crate::names::quote_ident;
 use crate::names::quote_literal;
+use crate::parking::waiting_rows;
 use crate::sql::fill;
 
 /// A reason why a message is not in its topic.
@@ -98,8 +98,7 @@ impl InspectedOutbox {
         if !self.may_have_waiting_rows {
             return None;
         }
-        let texts = self.identity.columns.iter().map(|column| format!("format('%s', {})", quote_ident(&column.name)));
-        let key = format!("ARRAY[{}]::text[]", Vec::from_iter(texts).join(", "));
+        let key = waiting_rows::key_sql(&self.identity);
         let words = [("row_key", &*key), ("outbox_oid", &format!("{}::oid", self.table.oid))];
         Some(format!("(SELECT {select_list} {})", fill(statement!(waiting_rows, entry), &words)))
     }

@@ -5,15 +5,17 @@ use std::collections::BTreeMap;
 
 use crate::config::{AfterPublish, Outbox, Table};
 use crate::database::catalog::checkpoint::{Checkpoint, HoldingCommand};
-use crate::database::catalog::{self, InspectedTable, TableFacts, columns, row_moves};
+use crate::database::catalog::{self, InspectedTable, TableFacts, columns, due_column, row_moves};
+use crate::database::rows::due_rule::DueRule;
 use crate::database::rows::{newest_rows, selection};
 use crate::database::state::{interval, pre_slot_rows, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::features::predecessor::poller::infer_marks::{WAITING, status_column};
-use crate::message::outbox::{QuotedBytes, plain_name};
+use crate::message::outbox::{Field, QuotedBytes, plain_name};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::{Client, QueryError, query};
+use crate::printable;
 use crate::sql::fill;
 use crate::units::counted;
 
@@ -22,6 +24,7 @@ pub mod marks;
 pub(crate) mod matching;
 pub(crate) mod polled_rows;
 
+const PATIENTLY: &str = "SET LOCAL statement_timeout = '10s'";
 const QUICKLY: &str = "SET LOCAL statement_timeout = '2s'; SET LOCAL lock_timeout = '200ms'";
 
 /// Returns a diagnosis if the switch from a polling relay lacks its backfill.
@@ -195,11 +198,13 @@ impl RetryColumns {
     }
 }
 
-/// The numbers of unmarked rows that a polling relay may be holding back, and that a backfill publishes at once.
+/// The numbers of unmarked rows that a polling relay may be holding back, and that a backfill publishes.
 #[derive(Debug, Default)]
 pub(crate) struct IneligibleRows {
     /// The rows that wait for another attempt, or that the relay has given up on.
     failed: u64,
+    /// The first few of the failed rows that are not due yet, each with its time, and the number of all such rows.
+    backed_off: Vec<(String, i64)>,
     /// The columns that show these failures.
     failure_columns: Vec<String>,
     /// The rows with each value of the status column, if there is one.
@@ -236,11 +241,18 @@ impl IneligibleRows {
             ("is_unmarked", &is_unmarked),
         ];
         let statement = fill(statement!(polling_relay, unmarked), &words);
-        let groups: Vec<(bool, Option<String>, i64)> = query::read(client, &table_name)
-            .all_with("SET LOCAL statement_timeout = '10s'", &statement, &[])
-            .await
-            .ok()?;
+        let groups: Vec<(bool, Option<String>, i64)> =
+            query::read(client, &table_name).all_with(PATIENTLY, &statement, &[]).await.ok()?;
         let mut ineligible = IneligibleRows { failure_columns, ..IneligibleRows::default() };
+        if let Some(rule) = DueRule::of(table, facts, &mapping)
+            && due_column::unknown_zone(table, facts).is_none()
+        {
+            let id = [Field::Id, Field::MessageId].into_iter().find_map(|field| mapping.column_name(field));
+            let id = id.map_or("ctid".to_owned(), |column| quote_ident(column));
+            let more = [("row_id", &*id), ("row_due", rule.due()), ("is_future", &rule.is_future())];
+            let statement = fill(statement!(polling_relay, backed_off), &[&words[..], &more].concat());
+            ineligible.backed_off = query::read(client, &table_name).all_with(PATIENTLY, &statement, &[]).await.ok()?;
+        }
         for (has_failed, status, rows) in groups {
             let rows = rows.unsigned_abs();
             if has_failed {
@@ -258,15 +270,27 @@ impl IneligibleRows {
         const STATUSES_SHOWN: usize = 5;
         let remedy = "mark or delete the rows that must not be sent";
         let mut kinds = Vec::new();
-        if self.failed > 0 {
-            let rows = counted(self.failed, "row");
-            let columns = self.failure_columns.join(" or ");
+        let columns = self.failure_columns.join(" or ");
+        let backed_off = self.backed_off.first().map_or(0, |(_, count)| count.unsigned_abs());
+        if self.failed > backed_off {
+            let rows = counted(self.failed - backed_off, "row");
             kinds.push(format!("according to {columns}, the polling relay has given up on or failed to send {rows}"));
         }
         let unusual = self.statuses.iter().filter(|(status, _)| !WAITING.contains(&&*status.to_lowercase()));
         kinds.extend(unusual.take(STATUSES_SHOWN).map(|(status, rows)| {
             format!("the status is {} for {}", QuotedBytes(status.as_bytes()), counted(*rows, "unmarked row"))
         }));
-        kinds.into_iter().map(|kind| Diagnosis::new(kind + ", which the backfill publishes at once", remedy)).collect()
+        let mut reasons = Vec::from_iter(kinds.into_iter().map(|kind| kind + ", which the backfill publishes at once"));
+        if backed_off > 0 {
+            let named = Vec::from_iter(self.backed_off.iter().map(|(row, _)| printable::line(row))).join(", ");
+            let rest = backed_off - self.backed_off.len() as u64;
+            let rest = if rest > 0 { &format!(" and {rest} more") } else { "" };
+            reasons.push(format!(
+                "according to {columns}, the polling relay has failed to send and has postponed {}, which walpost \
+                 publishes at the due time, after the backfill: {named}{rest}",
+                counted(backed_off, "row")
+            ));
+        }
+        reasons.into_iter().map(|reason| Diagnosis::new(reason, remedy)).collect()
     }
 }

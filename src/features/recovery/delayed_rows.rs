@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::rows::TableRowSelection;
+use crate::database::rows::due_rule::Standing;
 use crate::features::republish::copied_slot::SlotTransaction;
 use crate::message::outbox::{Field, Mapping, Moment};
 use crate::pgoutput::{Relation, Row};
@@ -27,17 +28,20 @@ impl<'a> DelayedRows<'a> {
         DelayedRows { tables: tables.collect() }
     }
 
-    /// Returns whether a row that the search has not found in its table was cancelled.
-    pub(super) fn is_cancelled(&mut self, row: &Row, transaction: SlotTransaction) -> bool {
-        let Some(DelayingTable { selection, streamed }) = self.tables.get_mut(&row.relation.oid) else { return false };
-        // The search also misses an existing row with a false `inserted_by`, which only the slot can list.
-        if selection.inserted_by.as_ref().is_some_and(|column| column.is_false_in(row, transaction.xid)) {
-            return false;
-        }
+    /// Decides about a row that the search has not found in its table.
+    pub(super) fn standing(&mut self, row: &Row, transaction: SlotTransaction) -> Standing {
+        let Some(DelayingTable { selection, streamed }) = self.tables.get_mut(&row.relation.oid) else {
+            return Standing::Ordinary;
+        };
         streamed.take_if(|(relation, _)| !Arc::ptr_eq(relation, &row.relation));
         let resolve = || (row.relation.clone(), Mapping::of_stream(&row.relation, &selection.table).ok());
         let (_, mapping) = streamed.get_or_insert_with(resolve);
         let moment = Moment::Committed(transaction.commit_time);
-        mapping.as_ref().is_some_and(|mapping| mapping.due(row, moment).is_some())
+        let Some(due) = mapping.as_ref().and_then(|mapping| mapping.due(row, moment)) else {
+            return Standing::Ordinary;
+        };
+        // The search also misses an existing row with a false `inserted_by`.
+        let may_exist = selection.inserted_by.as_ref().is_some_and(|column| column.is_false_in(row, transaction.xid));
+        if may_exist { Standing::Waits(due) } else { Standing::Cancelled }
     }
 }

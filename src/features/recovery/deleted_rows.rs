@@ -13,6 +13,7 @@ use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
 use crate::config::Table;
 use crate::database::catalog::{TableFacts, columns};
+use crate::database::rows::due_rule::Standing;
 use crate::database::rows::reader::TableReader;
 use crate::failure::Fallible;
 use crate::features::evidence::last_row::LastRowWatch;
@@ -151,9 +152,13 @@ impl Recovery<'_> {
         let mut slot = CopiedSlot::open_original(&self.connector, section).await?;
         let mut found = BTreeMap::new();
         slot.visit_rows(&self.control, |row, transaction| {
-            if !surviving.take(&row) && !delayed.is_cancelled(&row, transaction) {
+            if surviving.take(&row) {
+                return ControlFlow::Continue(());
+            }
+            let standing = delayed.standing(&row, transaction);
+            if standing != Standing::Cancelled {
                 found.insert(row.relation.oid, transaction.commit_lsn);
-                candidates.add(&row, transaction.xid);
+                candidates.add(&row, standing, transaction.xid);
             }
             ControlFlow::Continue(())
         })

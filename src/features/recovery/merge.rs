@@ -11,6 +11,7 @@ use super::rows::TableRowSelection;
 use super::{Recovery, replication_failed};
 use crate::database::catalog::columns;
 use crate::database::rows::creation_time::created_at;
+use crate::database::rows::due_rule::Standing;
 use crate::database::rows::merged_rows::MergedRows;
 use crate::database::rows::reader::TableReader;
 use crate::failure::Fallible;
@@ -52,12 +53,12 @@ impl<'a> MergeCandidates<'a> {
         MergeCandidates { tables: candidates.collect(), bytes: 0 }
     }
 
-    pub(super) fn add(&mut self, row: &Row, xid: u32) {
+    pub(super) fn add(&mut self, row: &Row, standing: Standing, xid: u32) {
         let Some(candidate) = self.tables.get_mut(&row.relation.oid) else { return };
         let bytes = size_of_val(row) + size_of_val(&*row.values) + row.frame.len();
         if self.bytes + bytes <= BYTES_MAX
             && !may_be_skipped(candidate.table, row)
-            && let Some(position) = candidate.rows.add(row, &candidate.mapped)
+            && let Some(position) = candidate.rows.add(row, standing, &candidate.mapped)
         {
             let time = candidate.table.mapping.column_name(Field::CreatedAt).and_then(|name| value(row, name));
             let time = time.and_then(|text| String::from_utf8(text.to_vec()).ok());

@@ -8,6 +8,7 @@ use super::rows::TableRowSelection;
 use super::{RECOVER, Recovery, RecoveryPlan, replication_failed};
 use crate::config::Table;
 use crate::database::catalog::{InspectedTable, TableFacts};
+use crate::database::rows::due_rule;
 use crate::database::rows::reader::TableReader;
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -122,7 +123,8 @@ impl Recovery<'_> {
             let why = advice(&error);
             tracing::warn!("table {} is recovered later, and the other tables continue: {why}", watch.table.sql());
             let last_row = watch.read(&self.control).await?;
-            let lost = LostSlot { horizon, epoch: plan.checkpoint.epoch, last_row };
+            let outage_start = due_rule::outage_start(&self.control, &watch.slot, watch.table.oid).await?;
+            let lost = LostSlot { horizon, epoch: plan.checkpoint.epoch, last_row, outage_start };
             let transaction = session.begin("").await?;
             gaps::open_after_loss(&self.control, self.outbox, &watch.table, lost, ends_at, why).await?;
             session.commit(transaction).await?;

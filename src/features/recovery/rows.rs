@@ -166,6 +166,7 @@ struct TableToRead<'a> {
     columns: &'a [StreamedColumn],
     row_filter: Option<&'a str>,
     outbox: &'a InspectedOutbox,
+    standing: Option<String>,
 }
 
 /// The facts that narrow down the rows at risk. See the fields of [`SelectionFacts`] with the same names.
@@ -204,6 +205,7 @@ impl Recovery<'_> {
             columns: &columns,
             row_filter,
             outbox: &outbox,
+            standing: self.standing_sql(table, facts, &mapping, occasion).await?,
         };
         let recent = order::of_new_rows(client, table, facts, &mapping, &columns, horizon_of(range)).await?;
         let (selection, inserted_by) = source.selection(range, joined, &recent).await?;
@@ -404,6 +406,7 @@ impl TableToRead<'_> {
             condition: &selection.rows,
             order_by: order_by.as_deref(),
             mark,
+            standing: self.standing.as_deref(),
             successors: successors.map(|(condition, column)| Successors {
                 condition,
                 key: &key,

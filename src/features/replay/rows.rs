@@ -56,6 +56,8 @@ pub(super) enum Omission {
     Parked,
     Discarded,
     Filtered,
+    /// The row waits for its due time, or was cancelled.
+    NotDue,
     /// An earlier round has sent the row.
     Sent,
 }
@@ -65,6 +67,7 @@ impl FromRow for SelectedRow {
         let omission = |word| match word {
             "parked" => Omission::Parked,
             "discarded" => Omission::Discarded,
+            "not_due" => Omission::NotDue,
             "sent" => Omission::Sent,
             _ => Omission::Filtered,
         };
@@ -254,6 +257,7 @@ impl RowsToReplay {
             condition: &among,
             order_by: Some(&self.layout.order_by),
             mark: None,
+            standing: None,
             successors: None,
         };
         selection.sql()

@@ -27,6 +27,8 @@ pub struct SkippedRowCounts {
     pub discarded: u64,
     /// Rows that the publication excludes.
     pub filtered: u64,
+    /// Rows that wait for their due time, or were cancelled before it.
+    pub not_due: u64,
 }
 
 /// A number of keys, and the first few of them. Each is named with its topic.
@@ -85,6 +87,7 @@ impl Summary {
             Some(Omission::Parked) => self.left_out.parked += 1,
             Some(Omission::Discarded) => self.left_out.discarded += 1,
             Some(Omission::Filtered) => self.left_out.filtered += 1,
+            Some(Omission::NotDue) => self.left_out.not_due += 1,
             Some(Omission::Sent) => {}
             None => self.add_published(row),
         }

@@ -12,6 +12,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::config::{Outbox, Settings};
 use crate::database::catalog;
+use crate::database::rows::due_rule::Standing;
 use crate::database::rows::reader::{TableReader, TableRow};
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
 use crate::features::evidence::last_row::{self, LastRowWatch};
@@ -275,25 +276,18 @@ impl<'a> TablePublisher<'a> {
         }
     }
 
-    /// Determines the moment with which due times are compared. It must be close to that of the reader's snapshot, because
-    /// the application can cancel a row until it is due. Without an offset, the relay determines one later.
+    /// Determines the moment with which the time in an undecided column is compared.
     async fn find_moment(&self, source: &mut ValidatedTable<'_>) {
-        // A replay has no store, and selects only rows that are due.
+        // A replay has no store in which it could park a row.
         let Some((parking_client, _)) = &self.store else { return };
-        let mapping = &source.layout.mapping;
-        let has_undecided_time = mapping.undecided().iter().any(|column| column.field == Field::AvailableAt);
-        if mapping.found(Field::AvailableAt).is_none() && !has_undecided_time {
+        if !source.layout.mapping.undecided().iter().any(|column| column.field == Field::AvailableAt) {
             return;
         }
         // The connection that parks the rows of a gap is inside a transaction.
         let client = self.receipts.as_ref().map_or(*parking_client, |(client, ..)| *client);
         let now_ms = Timestamp::now().as_millisecond() + catalog::clock_ahead_ms(client).await.unwrap_or(0);
         let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms.unsigned_abs());
-        let mut utc_offset = None;
-        if let Some(query) = &source.offset_query {
-            utc_offset = query.run(client).await.ok();
-        }
-        source.layout.moment = Some(Moment::Read { now, utc_offset });
+        source.layout.moment = Some(Moment::Read(now));
     }
 
     async fn write_receipts(&mut self) -> Result<(), QueryError> {
@@ -340,7 +334,7 @@ impl<'a> TablePublisher<'a> {
     /// Routes a row, and counts it if it is sent or left out.
     fn prepare(
         &mut self,
-        TableRow { row, marked }: &TableRow,
+        TableRow { row, marked, standing }: &TableRow,
         layout: &TableMapping,
         router: &mut Router,
         queues: &mut ParkedQueues,
@@ -373,7 +367,11 @@ impl<'a> TablePublisher<'a> {
             return missing_receipt
                 .map_or(TableRowRouting::LeftOut, |parked_as| TableRowRouting::LacksReceipt { parked_as });
         }
-        if let Some(due) = layout.moment.and_then(|moment| layout.mapping.due(row, moment)) {
+        if *standing == Standing::Cancelled {
+            tally.cancelled += 1;
+            return TableRowRouting::LeftOut;
+        }
+        if let Standing::Waits(due) = *standing {
             if let Some(key) = layout.key(row) {
                 tally.not_due += 1;
                 return TableRowRouting::NotDue(key, due);

@@ -100,6 +100,7 @@ impl Scheduler {
             settings: outbox.settings(),
             events,
             rounds: TimedJob::new(Work::Scheduler),
+            has_warned: false,
         };
         self.running = Some(RunningTask { inputs, scheduled_name, handle: tokio::spawn(task.run()) });
         Ok(())
@@ -125,10 +126,9 @@ impl Scheduler {
         if !self.may_have_orphan {
             return Ok(());
         }
-        match scheduled::orphan(client).await? {
-            Some(problem) => self.telemetry.warn(WarningKind::ScheduledRows, &problem),
-            None => self.may_have_orphan = false,
-        }
+        let orphan = scheduled::orphan(client).await?;
+        self.may_have_orphan = orphan.is_some();
+        self.telemetry.set_warning(WarningKind::ScheduledRows, orphan);
         Ok(())
     }
 }
@@ -139,6 +139,8 @@ struct ReleaseTask {
     settings: Arc<Settings>,
     events: DueEvents,
     rounds: TimedJob,
+    /// The warning about an orphaned table has the same kind, and is not this task's to end.
+    has_warned: bool,
 }
 
 impl ReleaseTask {
@@ -182,7 +184,8 @@ impl ReleaseTask {
             return Some(RELEASE_EVERY);
         }
         let mut problems = Vec::new();
-        let Ok(pause) = timeout(RELEASE_WITHIN, self.release_batches(session, &mut problems)).await else {
+        let Ok((pause, is_partial)) = timeout(RELEASE_WITHIN, self.release_batches(session, &mut problems)).await
+        else {
             let cause = format!("the call took longer than {} s", RELEASE_WITHIN.as_secs());
             let remedy = format!("see in pg_stat_activity what the connection {APPLICATION_NAME:?} is waiting for");
             self.warn(&self.cannot_release(&cause, remedy));
@@ -194,16 +197,21 @@ impl ReleaseTask {
         }
         if let Some(problem) = problems.first() {
             self.warn(problem);
+        } else if self.has_warned && !is_partial {
+            self.has_warned = false;
+            self.telemetry.set_warning(WarningKind::ScheduledRows, None);
         }
         Some(pause)
     }
 
-    async fn release_batches(&mut self, session: &SqlSession, problems: &mut Vec<Diagnosis>) -> Duration {
-        let slot = Some(&*self.settings.postgres.slot);
+    /// Returns the pause before the next round, and whether this one has left out some work.
+    async fn release_batches(&mut self, session: &SqlSession, problems: &mut Vec<Diagnosis>) -> (Duration, bool) {
+        let slot = &*self.settings.postgres.slot;
         let mut was_full = false;
+        let mut is_partial = false;
         let mut pause = RELEASE_EVERY;
         if let Some(table) = &self.events.scheduled {
-            match table.release(session, slot).await {
+            match table.release(session, Some(slot)).await {
                 Ok(batch) => {
                     problems.extend(batch.leaves_late_row().then(|| late_row(&table.name, "that table")));
                     was_full = batch.was_full;
@@ -212,19 +220,21 @@ impl ReleaseTask {
             }
         }
         if let Some(waiting) = &mut self.events.waiting {
-            match waiting.release(session, slot).await {
+            match waiting.follow(session, slot, &self.telemetry).await {
                 Ok(round) => {
                     problems.extend(round.failures.into_iter().map(|failure| failure.diagnosis).chain(round.late_rows));
                     was_full |= round.was_full;
+                    is_partial = round.is_partial;
                     pause = round.next_in.map_or(pause, |next_in| next_in.clamp(BATCH_PAUSE, pause));
                 }
                 Err(error) => problems.push(self.cannot_release(&error.text(), "run `walpost setup` as the owner")),
             }
         }
-        if was_full { BATCH_PAUSE } else { pause }
+        (if was_full { BATCH_PAUSE } else { pause }, is_partial)
     }
 
-    fn warn(&self, problem: &Diagnosis) {
+    fn warn(&mut self, problem: &Diagnosis) {
+        self.has_warned = true;
         self.telemetry.warn(WarningKind::ScheduledRows, problem);
     }
 }

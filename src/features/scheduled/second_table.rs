@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use super::{COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, WAITING_COUNTED_MAX, cannot_release, failed_release};
+use super::{
+    COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, WAITING_COUNTED_MAX, cannot_release, failed_release,
+    zone_setting,
+};
 use crate::database::catalog;
 use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::rows::creation_time::created_at;
@@ -37,7 +40,15 @@ impl ScheduledTable {
     /// Moves one batch into the outbox. If a slot is given, that happens only while it is being streamed.
     pub(crate) async fn release(&self, client: &Client, slot: Option<&str>) -> Result<Batch, QueryError> {
         let params: Params<'_> = &[&self.outbox.oid, &self.created_at, &slot];
-        let result = query::to(client, "release", &self.name).first(statement!(scheduled, release), params).await?;
+        let table = query::to(client, "release", &self.name);
+        let transaction = match &self.zone {
+            Some(zone) => Some(table.begin(&zone_setting(zone)).await?),
+            None => None,
+        };
+        let result = table.first(statement!(scheduled, release), params).await?;
+        if let Some(transaction) = transaction {
+            table.commit(transaction).await?;
+        }
         let Some((released, overdue_seconds, was_full)) = result else { return Ok(Batch::default()) };
         Ok(Batch { released, overdue_seconds, was_full })
     }
@@ -135,4 +146,9 @@ impl ScheduledTable {
 /// Returns whether `walpost.release_scheduled()` exists. It is lost if the schema `walpost` is dropped.
 pub(crate) async fn has_function(client: &Client) -> Result<bool, QueryError> {
     query::read(client, "the functions of schema walpost").one(statement!(scheduled, has_function), &[]).await
+}
+
+/// Returns whether an earlier release has installed that function.
+pub(crate) async fn has_outdated_function(client: &Client) -> Result<bool, QueryError> {
+    query::read(client, "the functions of schema walpost").one(statement!(scheduled, has_outdated_function), &[]).await
 }

@@ -1,42 +1,51 @@
-//! Releases the rows that `walpost.waiting_rows` lists, and notices when the application moves or cancels one. A table
+//! Releases the rows that `walpost.waiting_rows` lists, and decides when each table is compared with its entries. A table
 //! without entries is never read.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::due_table::{self, DueTable, Key};
-use super::{BATCH_ROWS, LATE_SECONDS, WAITING_COUNTED_MAX, cannot_release, failed_release, late_row};
+use super::comparison::{Comparison, Turn};
+use super::due_table::{self, DueTable, Release};
+use super::stream_time::StreamTime;
+use super::{BATCH_ROWS, LATE_SECONDS, WAITING_COUNTED_MAX, failed_release, late_row};
 use crate::config::{Outbox, TableState};
 use crate::database::catalog::{self, TableFacts};
-use crate::diagnosis::{Diagnosis, ErrorChainText as _};
+use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::parking::waiting_rows::TABLE;
 use crate::postgres::query::{self, Json};
 use crate::postgres::{Client, QueryError};
-use crate::status::ScheduledStatus;
+use crate::sql::fill;
+use crate::status::{ScheduledStatus, Telemetry};
+use crate::units::Lsn;
 
 /// The least time from one comparison of entries to the next. It is just below the interval between two rounds.
 const COMPARE_EVERY: Duration = Duration::from_millis(900);
-/// A comparison is followed by this multiple of its duration, which protects a table without an index.
+/// A comparison is followed by this multiple of the duration of a page, which protects a table without an index.
 const COMPARE_PAUSE_FACTOR: u32 = 10;
 /// One comparison covers at most this many tables.
 const COMPARED_TABLES_MAX: usize = 20;
+/// After an outage, late rows are reported only if the releases have not caught up within this time.
+const LATE_ROWS_PATIENCE: Duration = Duration::from_secs(5);
+/// A queue is described in detail if its first entry is ready within this time, as in the statement `tables`.
+const SOON_SECONDS: f64 = 3.0;
 
 /// The first entry of one table.
 #[derive(Deserialize)]
 struct TableQueue {
     oid: u32,
     is_dropped: bool,
-    lacks_offset: bool,
-    /// This is at most a minute, and zero if the entry is ready.
+    /// This is negative if the entry is ready, and a minute if none is ready soon.
     ready_in_seconds: f64,
-    is_late: bool,
+    /// The delay of this entry, or of a rejected one.
+    overdue_seconds: f64,
+    end_of_wal: Lsn,
 }
 
-/// The result of [`WaitingRows::release`].
+/// The result of releasing one batch of each table.
 #[derive(Default)]
 pub(crate) struct Round {
     pub released: i64,
@@ -46,6 +55,14 @@ pub(crate) struct Round {
     pub next_in: Option<Duration>,
     pub failures: Vec<Failure>,
     pub late_rows: Vec<Diagnosis>,
+    /// Whether the round has left out the comparison, and therefore does not know whether that still fails.
+    pub is_partial: bool,
+}
+
+impl Round {
+    fn continue_in(&mut self, pause: Duration) {
+        self.next_in = Some(self.next_in.map_or(pause, |next_in| next_in.min(pause)));
+    }
 }
 
 /// The waiting rows of the tables that one outbox serves.
@@ -55,11 +72,13 @@ pub(crate) struct WaitingRows {
     served: Vec<u32>,
     /// A table is inspected when it first has entries, and again after a failure.
     tables: BTreeMap<u32, DueTable>,
-    /// The table and the key after which the next comparison continues.
-    compared_to: (u32, Key),
+    comparisons: BTreeMap<u32, Comparison>,
+    /// The table that was compared last.
+    compared: u32,
     compare_at: Instant,
-    /// The tables that had a late row at the beginning of the previous round.
-    late: BTreeSet<u32>,
+    stream_time: StreamTime,
+    /// The time since which each table has had a late row.
+    late_since: BTreeMap<u32, Instant>,
 }
 
 impl WaitingRows {
@@ -68,48 +87,52 @@ impl WaitingRows {
             outbox: outbox.clone(),
             served: served_tables(outbox, recorded),
             tables: BTreeMap::new(),
-            compared_to: (0, Key::new()),
+            comparisons: BTreeMap::new(),
+            compared: 0,
             compare_at: Instant::now(),
-            late: BTreeSet::new(),
+            stream_time: StreamTime::default(),
+            late_since: BTreeMap::new(),
         }
     }
 
-    /// Releases one batch of each table that has due rows, and continues the comparison if that is due.
-    pub(crate) async fn release(&mut self, client: &Client, slot: Option<&str>) -> Result<Round, QueryError> {
-        let queues = self.queues(client).await?;
-        let mut round = Round::default();
-        let were_late = std::mem::take(&mut self.late);
-        for queue in &queues {
-            if let Err(failure) = self.release_table(client, queue, slot, &mut round).await {
-                round.failures.push(failure);
-            } else if queue.is_late {
-                self.late.insert(queue.oid);
-            }
-        }
-        // A row is reported only if a release has left it behind.
-        for table in self.late.intersection(&were_late).filter_map(|oid| self.tables.get(oid)) {
-            round.late_rows.push(late_row(&table.facts.sql(), TABLE));
-        }
+    /// Continues the comparison if that is due, and releases rows up to the time that a relay's stream has reached.
+    pub(super) async fn follow(&mut self, client: &Client, slot: &str, relay: &Telemetry) -> Result<Round, QueryError> {
         let began = Instant::now();
-        if began >= self.compare_at {
-            round.failures.extend(self.compare_next(client, &queues).await.err());
-            self.compare_at = began + COMPARE_EVERY.max(began.elapsed() * COMPARE_PAUSE_FACTOR);
+        let mut queues = self.queues(client, Some(slot)).await?;
+        let mut round = Round { is_partial: began < self.compare_at, ..Round::default() };
+        if !round.is_partial && self.compare_next(client, &queues, &mut round).await {
+            queues = self.queues(client, Some(slot)).await?;
         }
+        if let Some(queue) = queues.first() {
+            self.stream_time.update(began, queue.end_of_wal, relay.stream_position());
+        }
+        if self.stream_time.is_behind() && queues.iter().any(|queue| queue.ready_in_seconds <= SOON_SECONDS) {
+            query::to(client, "flush", "the WAL").batch(statement!(waiting_rows, flush_wal)).await?;
+        }
+        self.release_tables(client, &queues, Some(slot), &mut round).await;
         Ok(round)
     }
 
-    /// Compares every entry with its row, for a run that ends by itself. Returns the number of entries.
-    pub(crate) async fn compare_all(&mut self, client: &Client) -> Fallible<i64> {
+    /// Prepares a run that ends by itself, and has read all rows that committed before `began`. Compares every entry with
+    /// its row, and returns their number.
+    pub(crate) async fn compare_all(&mut self, client: &Client, began: Instant) -> Fallible<i64> {
+        self.stream_time = StreamTime::at(began);
         let mut entries = 0;
-        for queue in self.queues(client).await? {
-            self.set_offset(client, &queue).await?;
-            let mut key = Key::new();
-            while let (count, Some(last)) = self.compare_page(client, queue.oid, &key).await? {
-                entries += count;
-                key = last;
+        for queue in self.queues(client, None).await? {
+            match Comparison::of_all(client, self.table(client, queue.oid).await?).await {
+                Ok(count) => entries += count,
+                Err(error) => return Err(self.failed(client, queue.oid, &error).await),
             }
         }
         Ok(entries)
+    }
+
+    /// Releases one batch of each table for such a run.
+    pub(crate) async fn release(&mut self, client: &Client) -> Result<Round, QueryError> {
+        let queues = self.queues(client, None).await?;
+        let mut round = Round::default();
+        self.release_tables(client, &queues, None, &mut round).await;
+        Ok(round)
     }
 
     pub(super) async fn count(&self, client: &Client) -> Result<ScheduledStatus, QueryError> {
@@ -120,10 +143,11 @@ impl WaitingRows {
     }
 
     /// Returns the served tables that have entries, in the order of their OIDs. It deletes the entries of dropped tables.
-    async fn queues(&self, client: &Client) -> Result<Vec<TableQueue>, QueryError> {
+    async fn queues(&self, client: &Client, slot: Option<&str>) -> Result<Vec<TableQueue>, QueryError> {
         let mut queues = Vec::new();
-        let found: Vec<Json<TableQueue>> =
-            query::read(client, TABLE).all(statement!(waiting_rows, tables), &[&LATE_SECONDS]).await?;
+        let is_own = due_table::is_own(self.outbox.postgres.outbox_name(), slot);
+        let statement = fill(statement!(waiting_rows, tables), &[("is_own", &is_own)]);
+        let found: Vec<Json<TableQueue>> = query::read(client, TABLE).all(&statement, &[]).await?;
         for Json(queue) in found {
             if queue.is_dropped {
                 query::write(client, TABLE).execute(statement!(waiting_rows, forget_table), &[&queue.oid]).await?;
@@ -134,76 +158,106 @@ impl WaitingRows {
         Ok(queues)
     }
 
+    async fn release_tables(&mut self, client: &Client, queues: &[TableQueue], slot: Option<&str>, round: &mut Round) {
+        let were_late = std::mem::take(&mut self.late_since);
+        for queue in queues {
+            let now = Instant::now();
+            let lag = self.stream_time.lag(now);
+            let is_streamed = match self.release_table(client, queue, slot, lag, round).await {
+                Ok(is_streamed) => is_streamed,
+                Err(failure) => {
+                    round.failures.push(failure);
+                    continue;
+                }
+            };
+            // The status has its own explanation for a stream that lags or is blocked.
+            if !is_streamed || queue.overdue_seconds - lag.as_secs_f64() < LATE_SECONDS {
+                continue;
+            }
+            let since = were_late.get(&queue.oid).copied().unwrap_or(now);
+            self.late_since.insert(queue.oid, since);
+            if now - since >= LATE_ROWS_PATIENCE
+                && let Some(table) = self.tables.get(&queue.oid)
+            {
+                round.late_rows.push(late_row(&table.facts.sql(), TABLE));
+            }
+        }
+    }
+
+    /// Returns false if the table's rows are not being streamed.
     async fn release_table(
         &mut self,
         client: &Client,
         queue: &TableQueue,
         slot: Option<&str>,
+        lag: Duration,
         round: &mut Round,
-    ) -> Fallible {
-        self.set_offset(client, queue).await?;
-        if queue.ready_in_seconds > 0.0 {
-            let ready_in = Duration::from_secs_f64(queue.ready_in_seconds);
-            round.next_in = Some(round.next_in.map_or(ready_in, |next_in| next_in.min(ready_in)));
-            return Ok(());
+    ) -> Fallible<bool> {
+        let ready_in_seconds = queue.ready_in_seconds + lag.as_secs_f64();
+        if ready_in_seconds > 0.0 {
+            round.continue_in(Duration::from_secs_f64(ready_in_seconds));
+            return Ok(true);
         }
-        match self.table(client, queue.oid).await?.release(client, slot).await {
-            Ok(Ok(released)) => {
-                round.released += i64::from(released.rows);
-                round.was_full |= released.was_full;
-                Ok(())
+        match self.table(client, queue.oid).await?.release(client, slot, lag).await {
+            Ok(Release::Done { rows, was_full }) => {
+                round.released += i64::from(rows);
+                round.was_full |= was_full;
             }
-            Ok(Err(effect)) => Err(Failure::diagnosed(FailureKind::Configuration, effect)),
-            Err(error) => Err(self.failed(client, queue.oid, &error).await),
+            Ok(Release::Busy) => round.continue_in(Duration::ZERO),
+            Ok(Release::NotStreamed) => return Ok(false),
+            Ok(Release::Refused(effect)) => return Err(Failure::diagnosed(FailureKind::Configuration, effect)),
+            Err(error) => return Err(self.failed(client, queue.oid, &error).await),
         }
+        Ok(true)
     }
 
-    async fn set_offset(&mut self, client: &Client, queue: &TableQueue) -> Fallible {
-        if queue.lacks_offset
-            && let Err(error) = self.table(client, queue.oid).await?.set_offset(client).await
-        {
-            return Err(self.failed(client, queue.oid, &error).await);
-        }
-        Ok(())
-    }
-
-    /// Compares about one batch of entries, and begins again with the first table after the last one.
-    async fn compare_next(&mut self, client: &Client, queues: &[TableQueue]) -> Fallible {
-        let first = queues.partition_point(|queue| queue.oid < self.compared_to.0);
-        let in_turn = queues[first..].iter().chain(&queues[..first]).take(COMPARED_TABLES_MAX);
-        let mut entries = 0;
-        for queue in in_turn {
-            // A table that fails does not keep the others from their turn.
-            let (table_oid, key) = std::mem::replace(&mut self.compared_to, (queue.oid + 1, Key::new()));
-            let key = if table_oid == queue.oid { key } else { Key::new() };
-            let (count, last) = self.compare_page(client, queue.oid, &key).await?;
-            if count >= BATCH_ROWS {
-                self.compared_to = (queue.oid, last.unwrap_or_default());
+    /// Gives the next tables their turns, until about a page of entries is compared. Returns whether any has changed.
+    async fn compare_next(&mut self, client: &Client, queues: &[TableQueue], round: &mut Round) -> bool {
+        let began = Instant::now();
+        let first = queues.partition_point(|queue| queue.oid <= self.compared);
+        let (mut entries, mut has_changes, mut cost) = (0, false, Duration::ZERO);
+        for queue in queues[first..].iter().chain(&queues[..first]).take(COMPARED_TABLES_MAX) {
+            self.compared = queue.oid;
+            let mut comparison = self.comparisons.remove(&queue.oid).unwrap_or_default();
+            let turn = self.compare(client, queue.oid, &mut comparison).await;
+            self.comparisons.insert(queue.oid, comparison);
+            match turn {
+                Ok(turn) => {
+                    entries += turn.entries;
+                    has_changes |= turn.has_changes;
+                    cost += turn.slowest;
+                }
+                Err(failure) => {
+                    round.failures.push(failure);
+                    cost = began.elapsed();
+                    break;
+                }
             }
-            entries += count;
-            if entries >= BATCH_ROWS {
+            if entries * 2 >= BATCH_ROWS {
                 break;
             }
         }
-        Ok(())
+        self.compare_at = began + COMPARE_EVERY.max(cost * COMPARE_PAUSE_FACTOR);
+        has_changes
     }
 
-    async fn compare_page(&mut self, client: &Client, table_oid: u32, after: &Key) -> Fallible<(i64, Option<Key>)> {
-        match self.table(client, table_oid).await?.compare_after(client, after).await {
-            Ok(page) => Ok(page),
-            Err(error) => Err(self.failed(client, table_oid, &error).await),
+    async fn compare(&mut self, client: &Client, table_oid: u32, comparison: &mut Comparison) -> Fallible<Turn> {
+        match comparison.take_turn(client, self.table(client, table_oid).await?).await {
+            Ok(turn) => Ok(turn),
+            Err(error) => {
+                comparison.on_failure();
+                Err(self.failed(client, table_oid, &error).await)
+            }
         }
     }
 
     async fn table(&mut self, client: &Client, oid: u32) -> Fallible<&DueTable> {
         if !self.tables.contains_key(&oid) {
             let facts = catalog::tables_with_oids(client, &[oid]).await?.pop().unwrap_or_default();
-            let (name, table) = (facts.sql(), self.outbox.of_row(oid, &facts.schema, &facts.name));
-            let unmapped = |error: catalog::columns::ColumnsError| {
-                let why = cannot_release(&name, &error.text(), "the rows wait until the settings match the table");
-                Failure::diagnosed(FailureKind::Configuration, why)
-            };
-            self.tables.insert(oid, DueTable::new(&table, facts).map_err(unmapped)?);
+            let table = self.outbox.of_row(oid, &facts.schema, &facts.name);
+            let table =
+                DueTable::new(&table, facts).map_err(|why| Failure::diagnosed(FailureKind::Configuration, why))?;
+            self.tables.insert(oid, table);
         }
         Ok(&self.tables[&oid])
     }

@@ -1,7 +1,7 @@
 //! Decides whether a row must wait for its due time. This module performs no I/O. Decision 20 has the reasons.
 //!
 //! A row waits if it is due more than two seconds after both its commit and its creation. A column without a zone is read
-//! in the zone of `columns.time_zone`, and otherwise in the one that the row's creation time reveals.
+//! in the zone of `columns.time_zone`.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -20,22 +20,21 @@ const IGNORED_DELAY: f64 = 2.0;
 const CLOCK_AHEAD_MAX: f64 = 120.0;
 /// The seconds by which a time that was the present when the application wrote it is ahead of the commit.
 const PRESENT: RangeInclusive<f64> = -60.0..=IGNORED_DELAY;
-/// Every zone's offset is a multiple of this many seconds, within [`OFFSETS`].
-const QUARTER_HOUR: f64 = 900.0;
-const OFFSETS: RangeInclusive<i32> = -12 * 3600..=14 * 3600;
+/// The seconds by which the last zone reaches a time after UTC.
+const LAST_ZONE: f64 = 12.0 * 3600.0;
 
 /// The moment with which a due time is compared.
 #[derive(Clone, Copy, Debug)]
 pub enum Moment {
     /// The row was inserted by a transaction that committed at this time.
     Committed(SystemTime),
-    /// The row was inserted at an unknown time before `now`. `utc_offset` is that of its table, if it is known.
-    Read { now: SystemTime, utc_offset: Option<i32> },
+    /// The row was inserted at an unknown time before this one.
+    Read(SystemTime),
 }
 
 impl Moment {
     fn seconds(self) -> f64 {
-        let (Moment::Committed(time) | Moment::Read { now: time, .. }) = self;
+        let (Moment::Committed(time) | Moment::Read(time)) = self;
         seconds(time)
     }
 
@@ -43,7 +42,7 @@ impl Moment {
     fn precedes(self, due: f64) -> bool {
         match self {
             Moment::Committed(_) => due > self.seconds() + IGNORED_DELAY,
-            Moment::Read { .. } => due > self.seconds(),
+            Moment::Read(_) => due > self.seconds(),
         }
     }
 }
@@ -51,10 +50,8 @@ impl Moment {
 /// The time for which a row waits.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Due {
-    /// The seconds since 1970, which can be infinite. While the offset is unknown, the row's time is read as UTC.
+    /// The seconds since 1970, which can be infinite.
     pub at: f64,
-    /// The seconds by which the row's times are ahead of UTC, unless they have a zone or the settings name one.
-    pub utc_offset: Option<i32>,
 }
 
 /// The columns and the zones that determine when the rows of one relation are due.
@@ -82,41 +79,26 @@ impl DueColumn {
             return None;
         }
         let created = created.filter(|text| text.len() != "2026-11-30".len() || !text.contains(&b'-'));
-        self.decide(Time::parse(due)?, created.and_then(Time::parse), moment)
-    }
-
-    fn decide(&self, due: Time, created: Option<Time>, moment: Moment) -> Option<Due> {
-        if self.zone.is_none()
-            && let (Time::Local(due), Some(Time::Local(created))) = (due, created)
-        {
-            return self.decide_without_zone(due, created, moment);
-        }
-        let zone = &self.zone.clone().unwrap_or(TimeZone::UTC);
+        let (due, created) = (Time::parse(due)?, created.and_then(Time::parse));
+        let utc = TimeZone::UTC;
+        let zone = self.zone.as_ref().unwrap_or(&utc);
         let at = due.in_zone(zone);
-        // A creation time that is far ahead was written in another zone.
-        let created = created
-            .map(|created| created.in_zone(zone))
-            .filter(|created| *created <= moment.seconds() + CLOCK_AHEAD_MAX);
-        let is_delayed = created.is_none_or(|created| at > created + IGNORED_DELAY);
-        let is_present_by_default = self.zone.is_none() && self.is_present(due, moment);
-        (is_delayed && moment.precedes(at) && !is_present_by_default).then_some(Due { at, utc_offset: Some(0) })
+        let waits = match due {
+            Time::Local(due) if self.zone.is_none() => self.may_be_future(due, created, moment),
+            _ => is_future(at, created.map(|created| created.in_zone(zone)), moment),
+        };
+        waits.then_some(Due { at })
     }
 
-    fn decide_without_zone(&self, due: f64, created: f64, moment: Moment) -> Option<Due> {
-        if due <= created + IGNORED_DELAY {
-            return None;
-        }
-        // A backdated creation time would pass for another zone.
-        if self.is_present(Time::Local(due), moment) && !self.is_present(Time::Local(created), moment) {
-            return None;
-        }
-        let utc_offset = match moment {
-            Moment::Committed(_) => Some(utc_offset(created - moment.seconds())),
-            Moment::Read { utc_offset, .. } => utc_offset,
+    /// Decides about a column whose zone nobody has named yet, because the column is new or its type was changed. Such a
+    /// row is parked or listed, and is not released until the zone is known.
+    fn may_be_future(&self, due: f64, created: Option<Time>, moment: Moment) -> bool {
+        let is_present = self.is_present(Time::Local(due), moment);
+        let Some(Time::Local(created)) = created else {
+            return !is_present && is_future(due, created.map(|created| created.in_zone(&TimeZone::UTC)), moment);
         };
-        let latest = due - f64::from(utc_offset.unwrap_or(*OFFSETS.start()));
-        let at = due - f64::from(utc_offset.unwrap_or(0));
-        moment.precedes(latest).then_some(Due { at, utc_offset })
+        let is_backdated = is_present && !self.is_present(Time::Local(created), moment);
+        due > created + IGNORED_DELAY && !is_backdated && moment.precedes(due + LAST_ZONE)
     }
 
     /// Returns whether a time is that of the commit, in UTC or in the database's zone.
@@ -126,11 +108,12 @@ impl DueColumn {
     }
 }
 
-/// Returns the offset of a zone in which a recent time, read as UTC, is `seconds_ahead` of the present. It returns the
-/// offset of UTC if there is no such zone.
-pub fn utc_offset(seconds_ahead: f64) -> i32 {
-    let offset = (((seconds_ahead - CLOCK_AHEAD_MAX) / QUARTER_HOUR).ceil() * QUARTER_HOUR) as i32;
-    if OFFSETS.contains(&offset) { offset } else { 0 }
+/// `is_future` in `sql/statements/due_rule.sql` is the same rule for the rows of a table.
+fn is_future(due: f64, created: Option<f64>, moment: Moment) -> bool {
+    let Some(created) = created else { return moment.precedes(due) };
+    let is_delayed = due > created + IGNORED_DELAY;
+    let is_in_other_zone = created > moment.seconds() + CLOCK_AHEAD_MAX && created > due + IGNORED_DELAY;
+    moment.precedes(due) && (is_delayed || is_in_other_zone)
 }
 
 /// Returns the time that a timestamp stands for. One without a zone is read as UTC.
@@ -252,9 +235,10 @@ mod tests {
             ("16:00:40", "16:00:50", Some(50.0)),
             // The transaction was open for longer than the delay.
             ("15:55:00", "15:58:00", None),
-            // New York, Kathmandu and Tokyo.
-            ("11:00:00", "11:00:09", Some(9.0)),
-            ("21:45:00", "22:45:00", Some(3600.0)),
+            // The transaction was open for twenty minutes, or the creation is backdated.
+            ("15:40:00", "15:59:00", None),
+            ("13:00:00", "16:00:12", Some(12.0)),
+            // The creation time is written in Tokyo.
             ("2026-12-01 01:00:00", "2026-12-01 01:00:01", None),
             ("2026-12-01 01:00:00", "16:00:30+00", Some(30.0)),
             ("16:00:00", "2026-12-01", Some(8.0 * 3600.0)),
@@ -264,7 +248,8 @@ mod tests {
             ("16:00:00", "-infinity", None),
             ("16:00:00", "0044-03-15 12:00:00 BC", None),
         ] {
-            assert_eq!(delay((None, "UTC"), created, due, Moment::Committed(now())), expected, "{created}, {due}");
+            let found = delay((Some("UTC"), "UTC"), created, due, Moment::Committed(now()));
+            assert_eq!(found, expected, "{created}, {due}");
         }
     }
 
@@ -288,12 +273,9 @@ mod tests {
     }
 
     #[test]
-    fn a_row_from_the_table_waits_unless_it_is_due_in_every_possible_zone() {
-        let read = |utc_offset, due| delay((None, "UTC"), "02:00:00", due, Moment::Read { now: now(), utc_offset });
-        assert_eq!(read(Some(0), "15:00:00"), None);
-        assert_eq!(read(Some(-5 * 3600), "15:00:00"), Some(4.0 * 3600.0));
-        assert_eq!(read(None, "15:00:00"), Some(-3600.0));
-        assert_eq!(read(None, "03:59:00"), None);
+    fn without_a_zone_a_row_waits_unless_it_is_due_in_every_zone() {
+        let waits = |due| delay((None, "UTC"), "02:00:00", due, Moment::Read(now())).is_some();
+        assert_eq!([waits("15:00:00"), waits("03:59:00"), waits("02:00:01")], [true, false, false]);
     }
 
     proptest! {

@@ -3,7 +3,7 @@
 
 use crate::config::Columns;
 use crate::names::{quote_ident, quote_literal};
-use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES};
+use crate::pgoutput::oid::{BOOL, DATE, INTEGERS, TIMES, TIMESTAMP};
 use crate::pgoutput::{Column, Relation};
 
 /// The column in which polling relays mark a published row, unless `columns.published_at` names another.
@@ -32,7 +32,22 @@ impl PublishedMark {
         if columns.published_at.is_empty() && columns.optional.contains("published_at") {
             return Ok(None);
         }
-        PublishedMark::find(relation, &columns.published_at)
+        let mut mark = PublishedMark::find(relation, &columns.published_at)?;
+        if let (Some(mark), Some(zone)) = (&mut mark, &columns.time_zone) {
+            mark.write_times_in(zone, relation);
+        }
+        Ok(mark)
+    }
+
+    /// A mark before the due time means a cancellation, so a mark without a zone needs the zone of the due time.
+    fn write_times_in(&mut self, zone: &str, relation: &Relation) {
+        let zone = quote_literal(&format!(":{zone}"));
+        for column in relation.columns.iter().filter(|column| column.type_oid == TIMESTAMP) {
+            let to_now = format!("{} = now()", quote_ident(&column.name));
+            let in_zone =
+                |part: &str| if part == to_now { format!("{part} AT TIME ZONE {zone}") } else { part.to_owned() };
+            self.assignment = Vec::from_iter(self.assignment.split(", ").map(in_zone)).join(", ");
+        }
     }
 
     /// Evaluates the mark for a value of its column in the stream.

@@ -63,6 +63,15 @@ impl StatementError {
     pub fn server_message(&self) -> Option<&str> {
         Some(&self.server.as_ref()?.message)
     }
+
+    /// Returns that message with its detail.
+    pub fn server_explanation(&self) -> Option<String> {
+        let ServerError { message, detail, .. } = &**self.server.as_ref()?;
+        Some(match detail {
+            Some(detail) => format!("{message} ({})", detail.trim_end_matches('.')),
+            None => message.clone(),
+        })
+    }
 }
 
 impl From<SqlError> for StatementError {

@@ -47,7 +47,9 @@ pub(super) async fn check_messages(
 pub(super) async fn check_due_columns(client: &SqlSession, tables: &[InspectedTable]) -> Result<(), StartBlocked> {
     let with_due_column = Vec::from_iter(tables.iter().filter(|it| due_column::is_mapped(&it.table, &it.facts)));
     let Some(first) = with_due_column.first() else { return Ok(()) };
-    let mut problem = with_due_column.iter().find_map(|it| due_column::unusable(&it.table, &it.facts));
+    let mut problem = with_due_column.iter().find_map(|InspectedTable { table, facts, .. }| {
+        due_column::unusable(table, facts).or(due_column::unknown_zone(table, facts))
+    });
     if problem.is_none() {
         problem = Installation::read(client).await?.problem(&first.facts.sql());
     }

@@ -87,6 +87,7 @@ fn the_statement_reads_the_rows_at_risk_in_the_order_of_the_sequence() {
         condition: &at_risk,
         order_by: Some("id"),
         mark: None,
+        standing: None,
         successors: None,
     };
     let statement = "SELECT id, \"Odd Name\" FROM \"App\".outbox \

@@ -37,6 +37,8 @@ pub(crate) struct RowCounts {
     pub marked: u64,
     /// The number of rows that wait in their table until they are due.
     pub not_due: u64,
+    /// The number of rows that were marked as published before they were due.
+    pub cancelled: u64,
     /// The number of rows that a dry run could not convert to records, and the error of the first one.
     pub unsendable: u64,
     pub first_unsendable: Option<String>,

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use crate::config::Table;
 use crate::database::catalog::TableFacts;
 use crate::database::catalog::columns::{self, ColumnsError};
-use crate::database::rows::due_times::OffsetQuery;
 use crate::database::rows::table_router::TableRouter;
 use crate::message::identity::IdentityReader;
 use crate::message::identity::RowKey;
@@ -25,7 +24,6 @@ pub(crate) struct ValidatedTable<'a> {
     pub(super) router: Router,
     pub(super) layout: TableMapping,
     pub(super) is_new: bool,
-    pub(super) offset_query: Option<OffsetQuery>,
 }
 
 /// The column mapping of a table whose rows are being published.
@@ -35,7 +33,7 @@ pub(super) struct TableMapping {
     identity: Option<IdentityReader>,
     /// The queue of the whole table.
     pub(super) scope: OrderingScope,
-    /// The moment with which due times are compared, or `None` if no row waits.
+    /// The moment with which an undecided column is compared, if that may be a due time.
     pub(super) moment: Option<Moment>,
 }
 
@@ -74,8 +72,6 @@ impl<'a> ValidatedTable<'a> {
         let scope = OrderingScope::table(relation.oid);
         let identity = IdentityReader::new(&Arc::new(columns::identity(table, facts)), relation);
         let layout = TableMapping { mapping, id_column, identity, scope, moment: None };
-        let offset_query =
-            columns::mapping(table, facts).ok().and_then(|mapping| OffsetQuery::of(table, facts, &mapping));
-        Ok(ValidatedTable { table, router, layout, is_new: true, offset_query })
+        Ok(ValidatedTable { table, router, layout, is_new: true })
     }
 }

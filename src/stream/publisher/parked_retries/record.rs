@@ -75,15 +75,16 @@ impl RetryRecords<'_> {
         }
         let waited_with_table = parked.scope().is_some_and(|scope| scope.is_table());
         let preceded_due_column = parked.scope().is_none() && mapping.has_later_due_column();
-        let moment = Moment::Read { now: SystemTime::now(), utc_offset: None };
-        if let Some(due) = mapping.due(&row, moment)
+        // The application may have cancelled a row that has fallen due since, which only the release can tell.
+        if let Some(due) = mapping.due(&row, Moment::Committed(parked.parked_at))
             && (waited_with_table || preceded_due_column)
         {
             // The routed row no longer has the OID of its table.
             let key = Row::from_json(columns).and_then(|row| self.receipts.key(&row)).ok_or_else(cannot_wait)?;
             return Ok(Retry::List(WaitingRow { key, due, commit_lsn: None }));
         }
-        match self.router.route(&mapping.message_at(&row, moment)?, &row, parked.position.token(parked.epoch))? {
+        let message = mapping.message_at(&row, Moment::Read(SystemTime::now()))?;
+        match self.router.route(&message, &row, parked.position.token(parked.epoch))? {
             PublishOrSkip::Publish(record) => Ok(Retry::Publish(record)),
             PublishOrSkip::Skip(_) if waited_with_table => Ok(Retry::Skip),
             PublishOrSkip::Skip(SkipReason::NullPayload) => {

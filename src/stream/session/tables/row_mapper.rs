@@ -72,8 +72,7 @@ impl RowMapper {
         // A joining table has carried its rows into the WAL long after they were inserted.
         let is_carried = streamed.relation.oid != row.relation.oid;
         let committed = self.commit_time;
-        let moment =
-            if is_carried { Moment::Read { now: committed, utc_offset: None } } else { Moment::Committed(committed) };
+        let moment = if is_carried { Moment::Read(committed) } else { Moment::Committed(committed) };
         let message = match mapping.due(row, moment) {
             None => mapping.message_at(row, moment),
             Some(due) => match publisher.key_of(row) {
