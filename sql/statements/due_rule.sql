@@ -5,10 +5,11 @@
                       OR row_created > greatest(row_due + interval '2 s', now() + interval '2 min')) IS NOT FALSE)
 
 -- name: is_cancelled
--- A condition on a marked row: the mark precedes the due time. If the mark has no time, the row was cancelled if it is
--- still future, or if it fell due while no relay could have published it.
-(is_future OR coalesce(row_due > row_marked_at AND row_due > coalesce(row_created, row_marked_at) + interval '2 s',
-                       false) OR row_marked_at IS NULL AND was_missed)
+-- A condition on a marked row: the mark precedes the due time. A mark that has no time, or that may have been rounded up,
+-- counts if the row is still future, or fell due while no relay could have published it.
+(is_future
+ OR (row_due > row_marked_at AND row_due > coalesce(row_created, row_marked_at) + interval '2 s') IS TRUE
+ OR was_missed AND (row_due >= row_marked_at) IS NOT FALSE)
 
 -- name: was_missed
 -- A condition on a row: it fell due after outage_start, and would have waited if a relay had streamed it.

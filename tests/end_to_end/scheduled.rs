@@ -2,7 +2,9 @@
 
 mod commands;
 mod failures;
+mod readers;
 mod releasing;
+mod table_rules;
 mod waiting;
 
 use kit::*;

@@ -41,7 +41,9 @@ impl OutboxFixture {
 
     /// Builds the command `walpost ARGUMENTS` with this fixture's database, brokers and slot.
     pub fn walpost(&self, arguments: &str) -> WalpostCommand {
-        walpost(arguments).env("WALPOST_DATABASE_URL", &self.url).env("WALPOST_BROKERS", &self.brokers).slot(&self.name)
+        let command = walpost(arguments).env("WALPOST_DATABASE_URL", &self.url).env("WALPOST_BROKERS", &self.brokers);
+        let command = command.slot(&self.name);
+        if self.table == TablePreset::LaravelTopic { command.env("WALPOST_COLUMNS_TIME_ZONE", "UTC") } else { command }
     }
 
     #[track_caller]

@@ -30,7 +30,9 @@ pub(super) async fn run(
 ) -> Result<ServerCheckResults, QueryError> {
     if Schema::read(session).await? == Schema::Outdated {
         let skipped = CheckResult::skip("postgres", "the other Postgres checks need the current format");
-        return Ok(vec![rights::stored_state(&Schema::Outdated, None), skipped].into());
+        let mut checks = vec![rights::stored_state(&Schema::Outdated, None), skipped];
+        checks.extend(scheduled::before_upgrade(session, settings).await?);
+        return Ok(checks.into());
     }
     let table = &match subject {
         Subject::Slot | Subject::Shard => definition::apply(session, settings).await?.reference_table(),

@@ -1,7 +1,7 @@
 //! Checks that scheduled events can be released, and reports those that are overdue or were rejected.
 
 use super::{CheckResult, CheckSeverity, exposure};
-use crate::config::Table;
+use crate::config::{Settings, Table};
 use crate::database::catalog::due_column::{self, Installation};
 use crate::database::catalog::scheduled::{self, ScheduledTable};
 use crate::database::catalog::{self, TableFacts};
@@ -21,6 +21,7 @@ use crate::units::counted;
 const SCHEDULE: &str = "table.schedule";
 const WHY: &str = "a scheduled event is published only after the relay has released it";
 const NEVER: &str = "future rows are never released";
+const NO_ZONE: &str = "walpost cannot tell when a row is due, so it releases none";
 /// The columns that only one of the tables needs. A ring may have replaced the outbox from which the table was copied.
 const OWN_COLUMNS: [&str; 5] = ["available_at", "release_order", "release_error", "release_retry_at", "ring_part"];
 
@@ -66,6 +67,12 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
     Ok(checks)
 }
 
+/// Asks for the setting that `walpost setup` needs before it upgrades the schema.
+pub(super) async fn before_upgrade(client: &Client, settings: &Settings) -> Result<Option<CheckResult>, QueryError> {
+    let question = due_zone::question_before_upgrade(client, settings).await?;
+    Ok(question.map(|question| CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_ZONE, question)))
+}
+
 /// Checks that the future rows of the outbox itself can wait, and can be released.
 async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Result<Vec<CheckResult>, QueryError> {
     const NO_START: &str = "the relay will not start, because it would publish future rows at once";
@@ -88,8 +95,7 @@ async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Res
         return Ok(vec![CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_START, problem)]);
     }
     if let Some(question) = due_zone::question(client, table, facts).await? {
-        let why = "walpost cannot tell when a row is due, so it releases none";
-        return Ok(vec![CheckResult::of(CheckSeverity::Fail, SCHEDULE, why, question)]);
+        return Ok(vec![CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_ZONE, question)]);
     }
     let name = facts.sql();
     let mut obstacle = due_column::deletion_effect(client, facts).await?;

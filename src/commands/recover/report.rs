@@ -172,7 +172,7 @@ impl RecoveryCommand {
                 plan.given_up(),
                 "skipped, because the message was discarded or skipped earlier (walpost.unsent_messages)",
             ),
-            (tally.not_due, "delayed, and published by the relay in the order of the due times"),
+            (tally.not_due, "not due yet or delayed, and published by the relay in the order of the due times"),
             (tally.cancelled, "cancelled by a published mark before the due time"),
             (tally.parked, "already parked"),
             (tally.waiting, "queued behind a parked message with the same topic and key (see `walpost parked list`)"),

@@ -7,7 +7,8 @@ use crate::database::catalog::neighbors::LogicalReplicas;
 use crate::database::catalog::setup_plan::SetupStep;
 use crate::database::catalog::{checkpoint, setup_plan};
 use crate::database::encoding::Schema;
-use crate::database::slot_admin::refuse;
+use crate::database::rows::due_zone;
+use crate::database::slot_admin::{refuse, refuse_if};
 use crate::failure::Fallible;
 use crate::postgres::{Client, QueryError};
 
@@ -26,6 +27,7 @@ impl Setup<'_> {
                     "run the output of `walpost setup --print-schema` on each subscriber, and then `walpost setup`",
                 );
             }
+            refuse_if(due_zone::question_before_upgrade(self.client, settings).await?)?;
             self.warn_about_side_effects(&Outbox::declared(settings)).await?;
             self.run_step(&upgrade(self.client).await?, None).await?;
         }
@@ -34,6 +36,7 @@ impl Setup<'_> {
 
     /// Prints only the upgrade, because the other steps depend on the stored state.
     pub(super) async fn print_upgrade(&mut self, settings: &Settings) -> Fallible {
+        refuse_if(due_zone::question_before_upgrade(self.client, settings).await?)?;
         self.warn_about_side_effects(&Outbox::declared(settings)).await?;
         print::comment(self.out, "This upgrades the schema walpost. Afterwards, this command prints any other steps.")?;
         Ok(writeln!(self.out, "{}", upgrade(self.client).await?.script())?)

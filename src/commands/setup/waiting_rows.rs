@@ -42,7 +42,7 @@ impl Setup<'_> {
             } else if let Some(problem) = problem {
                 self.warn_about_column(&problem.to_string())?;
             }
-            // No relay starts without the zone, so this must precede an upgrade of the schema.
+            // No relay starts without the zone.
             refuse_if(due_zone::question(self.client, table, facts).await?)?;
         }
         Ok(())

@@ -7,12 +7,13 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use super::newest_rows;
-use crate::config::Table;
+use crate::config::{Outbox, Settings, Table};
 use crate::database::catalog::due_column::{self, DueColumnFacts, OR_IGNORE};
-use crate::database::catalog::{TableFacts, columns};
+use crate::database::catalog::{self, TableFacts, columns};
+use crate::database::encoding;
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::Mapping;
-use crate::names::quote_ident;
+use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::{TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::{Client, QueryError, query};
 use crate::sql::fill;
@@ -47,7 +48,7 @@ pub(crate) async fn question(
     let (zone, evidence) = match offset.and_then(|offset| zone_with(offset, database_zone)) {
         Some("UTC") => ("UTC", "the newest rows suggest UTC".to_owned()),
         Some(zone) => (zone, format!("the newest rows suggest the time of {zone}, unless they are delayed or old")),
-        None => ("UTC", "its rows suggest none".to_owned()),
+        None => (own_zone(database_zone).unwrap_or("UTC"), "its rows suggest none".to_owned()),
     };
     Ok(Some(Diagnosis::new(
         format!("{}, and {evidence}", unknown.reason),
@@ -56,6 +57,28 @@ pub(crate) async fn question(
              its zone, {OR_IGNORE}"
         ),
     )))
+}
+
+/// Asks about the tables that the settings name, while the schema has an earlier format and no stored mapping can be read.
+pub(crate) async fn question_before_upgrade(
+    client: &Client,
+    settings: &Settings,
+) -> Result<Option<Diagnosis>, QueryError> {
+    // Without this table, the earlier release has used no due column.
+    if !encoding::has_table(client, "waiting_rows").await? {
+        return Ok(None);
+    }
+    let (_, database_zone) = catalog::version_and_zone(client).await?;
+    for mut table in Outbox::declared(settings).tables() {
+        let Ok(name) = TableName::parse(&table.own.name) else { continue };
+        let lookup = catalog::table(client, &name).await?;
+        let Some(facts) = lookup.found() else { continue };
+        table.own.columns.stored.default_zone.clone_from(&database_zone);
+        if let Some(question) = question(client, &table, facts).await? {
+            return Ok(Some(question));
+        }
+    }
+    Ok(None)
 }
 
 async fn unknown_to_server(client: &Client, table: &Table) -> Result<Option<Diagnosis>, QueryError> {
@@ -107,10 +130,15 @@ pub(super) async fn creation_offset(
     Ok(offset.filter(|offset| OFFSETS.contains(offset)))
 }
 
-/// Returns a zone that has this offset now. That of the database takes precedence, unless it is merely a name of UTC.
+/// Returns a zone that has this offset now. That of the database takes precedence.
 fn zone_with(offset: i32, database_zone: &str) -> Option<&str> {
     let has_offset =
-        |name: &&str| TimeZone::get(name).is_ok_and(|it| it.to_offset(Timestamp::now()).seconds() == offset);
-    let own = [database_zone].into_iter().filter(|name| !matches!(name.trim_start_matches("Etc/"), "UTC" | "GMT"));
-    own.chain(COMMON_ZONES.split(' ')).find(has_offset)
+        |name: &&str| TimeZone::get(name).is_ok_and(|zone| zone.to_offset(Timestamp::now()).seconds() == offset);
+    own_zone(database_zone).into_iter().chain(COMMON_ZONES.split(' ')).find(has_offset)
+}
+
+/// Returns the database's zone, unless it is a name of UTC or could not be a setting.
+fn own_zone(name: &str) -> Option<&str> {
+    let is_utc = matches!(name.trim_start_matches("Etc/"), "UTC" | "GMT");
+    if is_utc || TimeZone::get(name).is_err() { None } else { Some(name) }
 }

@@ -28,6 +28,10 @@ const COMPARE_EVERY: Duration = Duration::from_millis(900);
 const COMPARE_PAUSE_FACTOR: u32 = 10;
 /// One comparison covers at most this many tables.
 const COMPARED_TABLES_MAX: usize = 20;
+/// The tables that have had no turn yet are compared together, up to this many entries.
+const FIRST_TURNS_ENTRIES_MAX: i64 = 50_000;
+/// If the stream catches up by this much at once, the comparison begins again.
+const OUTAGE: Duration = Duration::from_secs(10);
 /// After an outage, late rows are reported only if the releases have not caught up within this time.
 const LATE_ROWS_PATIENCE: Duration = Duration::from_secs(5);
 /// A queue is described in detail if its first entry is ready within this time, as in the statement `tables`.
@@ -99,12 +103,18 @@ impl WaitingRows {
     pub(super) async fn follow(&mut self, client: &Client, slot: &str, relay: &Telemetry) -> Result<Round, QueryError> {
         let began = Instant::now();
         let mut queues = self.queues(client, Some(slot)).await?;
-        let mut round = Round { is_partial: began < self.compare_at, ..Round::default() };
-        if !round.is_partial && self.compare_next(client, &queues, &mut round).await {
-            queues = self.queues(client, Some(slot)).await?;
-        }
+        let former_lag = self.stream_time.lag(began);
         if let Some(queue) = queues.first() {
             self.stream_time.update(began, queue.end_of_wal, relay.stream_position());
+        }
+        // The rows of a backlog are listed with the times that they had when they were inserted.
+        let caught_up = former_lag.saturating_sub(self.stream_time.lag(began));
+        if caught_up >= OUTAGE {
+            self.comparisons.clear();
+        }
+        let mut round = Round { is_partial: caught_up.is_zero() && began < self.compare_at, ..Round::default() };
+        if !round.is_partial && self.compare_next(client, &queues, &mut round).await {
+            queues = self.queues(client, Some(slot)).await?;
         }
         if self.stream_time.is_behind() && queues.iter().any(|queue| queue.ready_in_seconds <= SOON_SECONDS) {
             query::to(client, "flush", "the WAL").batch(statement!(waiting_rows, flush_wal)).await?;
@@ -218,6 +228,7 @@ impl WaitingRows {
         let (mut entries, mut has_changes, mut cost) = (0, false, Duration::ZERO);
         for queue in queues[first..].iter().chain(&queues[..first]).take(COMPARED_TABLES_MAX) {
             self.compared = queue.oid;
+            let is_first_turn = !self.comparisons.contains_key(&queue.oid);
             let mut comparison = self.comparisons.remove(&queue.oid).unwrap_or_default();
             let turn = self.compare(client, queue.oid, &mut comparison).await;
             self.comparisons.insert(queue.oid, comparison);
@@ -233,7 +244,8 @@ impl WaitingRows {
                     break;
                 }
             }
-            if entries * 2 >= BATCH_ROWS {
+            let entries_max = if is_first_turn { FIRST_TURNS_ENTRIES_MAX } else { BATCH_ROWS / 2 };
+            if entries >= entries_max {
                 break;
             }
         }

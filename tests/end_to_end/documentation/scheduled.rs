@@ -111,7 +111,7 @@ fn a_row_of_the_outbox_is_delayed_changed_and_cancelled_as_documented() {
     let guide = statements();
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = ShortPayloadOutbox::with(&postgres, &read("sql/001_outbox_table_laravel_topic.sql"));
-    outbox.set("TOPIC", &outbox.name.clone()).run("setup");
+    outbox.set("TOPIC", &outbox.name.clone()).set("COLUMNS_TIME_ZONE", "UTC").run("setup");
     let delay = guide.delay.replace("'orders'", &format!("'{}'", outbox.name));
     let row_count = |statement: &str| outbox.sql.try_execute_with(statement, &[]).expect("the guide's statement");
     outbox.sql.execute(&delay);

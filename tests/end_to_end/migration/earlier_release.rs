@@ -227,3 +227,58 @@ fn an_outbox_with_a_due_column_needs_setup_and_repeats_no_early_row() {
     outbox.catch_up();
     assert_eq!(outbox.published(), "early due");
 }
+
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn the_entries_of_a_release_that_guessed_the_zone_are_released_on_time() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(
+        &postgres,
+        "create table outbox_messages (id bigserial primary key, aggregate_id text default 'k', payload text,
+         created_at timestamp not null default now(), available_at timestamp not null default now())",
+    );
+    let add = |outbox: &ShortPayloadOutbox, payload: &str, created: &str| {
+        outbox.sql.execute(&format!(
+            "insert into outbox_messages (payload, created_at, available_at)
+             values ('{payload}', now() + '{created}', now() + '1 day')"
+        ));
+    };
+    let make_due = |outbox: &ShortPayloadOutbox, payloads: &str| {
+        outbox.sql.execute(&format!("update outbox_messages set available_at = now() where payload ~ '{payloads}'"));
+    };
+    outbox.sql.execute("set timezone = 'America/New_York'");
+    outbox.use_program(Some(release("fc01f62")));
+    outbox.run("setup --install scheduled");
+    for (payload, created) in [("old", "0"), ("late", "-3 hours"), ("early", "2 hours"), ("unknown", "0")] {
+        add(&outbox, payload, created);
+    }
+    outbox.catch_up();
+    // That release lists the rows of a joining table in this form.
+    outbox.sql.execute("update walpost.waiting_rows set utc_offset = null, try_at = '-infinity' where key = '{4}'");
+
+    outbox.use_program(None);
+    let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.schedule");
+    assert!(check.outcome == "fail" && check.remedy.contains("columns.time_zone"), "{check:?}");
+    assert!(outbox.refuses("setup", 78).contains("columns.time_zone"));
+    assert_eq!(outbox.sql.number("select max(format)::int8 from walpost.schema_version"), 6);
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").run("setup");
+    assert!(outbox.sql.value("select prosrc from pg_proc where proname = 'release_scheduled'").contains("inserted"));
+
+    outbox.use_program(Some(release("fc01f62")));
+    make_due(&outbox, "old");
+    outbox.sql.execute("insert into outbox_messages_scheduled (payload, available_at) values ('second', now())");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "second old");
+
+    outbox.use_program(None);
+    // The wrong times of the entries must neither release a row nor hold one back.
+    outbox.sql.execute("update walpost.waiting_rows set due_at = now(), try_at = now() where key = '{3}'");
+    make_due(&outbox, "late");
+    let _relay = outbox.walpost("run").spawn();
+    outbox.wait_published("second old late");
+    let is_exact = "select count(*) from walpost.waiting_rows join outbox_messages on key = array[id::text]
+                    where due_at = available_at::timestamptz and try_at = due_at";
+    assert_eq!(outbox.sql.number(is_exact), 2);
+    make_due(&outbox, "early|unknown");
+    outbox.wait_published("second old late early unknown");
+}

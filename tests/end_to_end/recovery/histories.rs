@@ -1,7 +1,8 @@
 //! Runs each random history twice: with a healthy slot, and with a slot that Postgres invalidates in every outage. Each
 //! key must have the same first arrivals and the same last record, and pruning must then remove exactly the published
 //! rows. Only the steps that the manual names may need a command. A scheduled event must be neither early nor lost,
-//! and must not arrive after its cancellation. A replay must leave a key with its newest event, or send nothing.
+//! must not arrive after its cancellation, and must keep the order of its key's due times. A replay must leave a key
+//! with its newest event, or send nothing.
 //! No transaction that reads, updates or deletes outbox rows may fail because of walpost.
 
 use std::thread;
@@ -9,6 +10,7 @@ use std::thread;
 use kit::*;
 
 mod disturbances;
+mod due_in_outages;
 mod history;
 mod long_jobs;
 mod replays;

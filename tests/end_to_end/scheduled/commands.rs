@@ -68,13 +68,17 @@ fn a_single_run_publishes_what_was_due_and_ends_although_more_falls_due() {
 }
 
 #[test]
-fn a_run_without_kafka_releases_nothing() {
+fn a_run_without_kafka_releases_events_only_in_development() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = installed(&postgres);
-    schedule(&outbox, "0", "due");
-    let run = walpost("run --until-caught-up --to-stdout --topic events").postgres(&postgres, &outbox.name);
-    assert_eq!(run.slot(&outbox.name).succeeds(seconds(60)).stdout, "");
-    assert_eq!(waiting(&outbox), "due");
+    for (option, is_printed) in [("", false), ("--dev", true)] {
+        let outbox = installed(&postgres);
+        schedule(&outbox, "0", "due");
+        let run = walpost(&format!("run --until-caught-up --to-stdout --topic events {option}"));
+        let output = run.postgres(&postgres, &outbox.name).slot(&outbox.name).succeeds(seconds(60));
+        let expected = if is_printed { (1, "") } else { (0, "due") };
+        assert_eq!((output.stdout.lines().count(), &*waiting(&outbox)), expected);
+        assert_eq!(output.stderr.contains("only with --dev"), !is_printed, "{output:?}");
+    }
 }
 
 #[test]

@@ -4,9 +4,9 @@ use kit::*;
 
 use super::MESSAGE_ID;
 
-const ENTRIES: &str = "select count(*) from walpost.waiting_rows";
+pub(super) const ENTRIES: &str = "select count(*) from walpost.waiting_rows";
 
-fn outbox_with(postgres: &Postgres, time_type: &str) -> ShortPayloadOutbox {
+pub(super) fn outbox_with(postgres: &Postgres, time_type: &str) -> ShortPayloadOutbox {
     ShortPayloadOutbox::with(postgres, &table("outbox_messages", time_type))
 }
 
@@ -19,21 +19,21 @@ fn table(name: &str, time_type: &str) -> String {
 }
 
 /// Inserts a row for each of the payloads, which are separated by spaces. `delay` is an interval.
-fn delay(outbox: &ShortPayloadOutbox, delay: &str, payloads: &str) {
+pub(super) fn delay(outbox: &ShortPayloadOutbox, delay: &str, payloads: &str) {
     outbox.sql.execute(&format!(
         "insert into outbox_messages (payload, available_at) select string_to_table('{payloads}', ' '), now() + '{delay}'"
     ));
 }
 
-fn make_due(outbox: &ShortPayloadOutbox, payload: &str) {
+pub(super) fn make_due(outbox: &ShortPayloadOutbox, payload: &str) {
     outbox.sql.execute(&format!("update outbox_messages set available_at = now() where payload = '{payload}'"));
 }
 
-fn wait_entries(outbox: &ShortPayloadOutbox, count: i64) {
+pub(super) fn wait_entries(outbox: &ShortPayloadOutbox, count: i64) {
     wait_for(seconds(60), &format!("{count} entries"), || outbox.sql.number(ENTRIES) == count);
 }
 
-fn wait_warning(relay: &Walpost, text: &str) {
+pub(super) fn wait_warning(relay: &Walpost, text: &str) {
     relay.wait_status(seconds(30), text, |status| {
         let warning = status["warnings"].as_array()?.iter().find(|warning| warning["name"] == "scheduled_rows")?;
         warning["reason"].as_str()?.contains(text).then_some(())
@@ -83,36 +83,41 @@ fn a_future_row_follows_changes_holds_up_nothing_and_is_neither_marked_nor_prune
 }
 
 #[test]
-fn a_time_without_a_zone_is_read_in_the_zone_of_the_application() {
+fn a_time_without_a_zone_is_read_in_the_zone_that_setup_asks_for() {
     let postgres = Postgres::start_major(MAJOR);
     let mut outbox = outbox_with(&postgres, "timestamp");
     outbox.sql.execute(&format!("alter database {} set timezone = 'Asia/Tokyo'", outbox.name));
-    outbox.run("setup");
-    let in_zone = |outbox: &ShortPayloadOutbox, zone: &str| outbox.sql.execute(&format!("set timezone = '{zone}'"));
-    let backdated =
-        "insert into outbox_messages (payload, created_at) values ('backdated', now() - interval '3 hours')";
-    for (zone, name) in [("America/New_York", "west"), ("Asia/Tokyo", "east")] {
-        in_zone(&outbox, zone);
-        delay(&outbox, "1 hour", name);
-        outbox.add("now");
-    }
-    outbox.sql.execute(backdated);
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "now now backdated");
-    make_due(&outbox, "east");
-    in_zone(&outbox, "America/New_York");
-    make_due(&outbox, "west");
-    outbox.catch_up();
-    assert_eq!(outbox.published(), "now now backdated east west");
-    assert_eq!(outbox.in_table("abs(extract(epoch from created_at - localtimestamp)) < 600"), "now west");
+    outbox.sql.execute("set timezone = 'America/Sao_Paulo'");
+    outbox.add("earlier");
+    let proposal = "columns.time_zone = \"America/Sao_Paulo\"";
+    assert!(outbox.refuses("setup", 78).contains(proposal));
+    let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.schedule");
+    assert!(check.outcome == "fail" && check.remedy.contains(proposal), "{check:?}");
+    outbox.sql.execute("truncate outbox_messages; set timezone = 'America/New_York'");
+    let without_zone =
+        ["run --until-caught-up", "replay --key k --yes", "recover --all-rows --yes"].map(|it| outbox.walpost(it));
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").set("AFTER_PUBLISH", "mark").run("setup --install scheduled");
 
-    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").sql.execute(backdated);
-    outbox.sql.execute("insert into outbox_messages values (default, default, 'k', 'named', now() - interval '3 hours', now() + '1 hour')");
+    delay(&outbox, "1 hour", "delayed");
+    outbox.sql.execute(
+        "insert into outbox_messages (payload, created_at, available_at) values
+             ('backdated', now() - interval '3 hours', now()), ('named', now() - interval '3 hours', now() + '1 hour'),
+             ('server', now() at time zone 'UTC', now() + '1 hour');
+         insert into outbox_messages_scheduled (payload, available_at) values ('second', now())",
+    );
     outbox.catch_up();
-    assert_eq!(outbox.published(), "now now backdated east west backdated");
+    assert_eq!(outbox.published(), "backdated second");
+    let is_in_an_hour = format!("{ENTRIES} where due_at - now() between '55 min' and '1 hour'");
+    assert_eq!(outbox.sql.number(&is_in_an_hour), 3);
     make_due(&outbox, "named");
     outbox.catch_up();
-    assert_eq!(outbox.published(), "now now backdated east west backdated named");
+    assert_eq!(outbox.published(), "backdated second named");
+    assert_eq!(outbox.in_table("abs(extract(epoch from created_at - localtimestamp)) < 600"), "delayed named second");
+
+    for command in without_zone {
+        let output = command.output(seconds(60));
+        assert!(output.code == 78 && output.stderr.contains("columns.time_zone"), "{output:?}");
+    }
 }
 
 #[test]
@@ -122,7 +127,8 @@ fn a_waiting_row_survives_a_backfill_a_lost_slot_a_replay_and_the_way_back_slow(
     outbox.sql.execute("set timezone = 'America/New_York'");
     delay(&outbox, "1 hour", "backfilled");
     outbox.add("a");
-    outbox.set("AFTER_PUBLISH", "mark").set("AUTO_RECOVER", "always").run("setup");
+    outbox.set("AFTER_PUBLISH", "mark").set("AUTO_RECOVER", "always");
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").run("setup");
     assert_eq!(outbox.run("backfill --where-unpublished --yes --json").json()["not_due"], 1);
     delay(&outbox, "1 hour", "streamed overdue");
     outbox.catch_up();
@@ -225,9 +231,9 @@ fn a_replay_omits_a_future_row_that_is_not_listed() {
     let postgres = Postgres::start_major(MAJOR);
     postgres.waive_audit("marked", "the application's own mark cancels the event");
     for time_type in ["timestamptz", "timestamp"] {
-        let outbox = outbox_with(&postgres, time_type);
+        let mut outbox = outbox_with(&postgres, time_type);
         outbox.sql.execute("set timezone = 'America/New_York'");
-        outbox.run("setup");
+        outbox.set("COLUMNS_TIME_ZONE", "America/New_York").run("setup");
         delay(&outbox, "1 day", "cancelled");
         outbox.add("a");
         outbox.sql.execute("update outbox_messages set published_at = now() where payload = 'cancelled'");
@@ -292,7 +298,8 @@ fn the_rows_of_shards_and_of_joining_and_blocked_tables_wait_too_slow() {
     assert_eq!((sharded.records().len(), sharded.sql.number(ENTRIES)), (2499, 1));
 
     let mut outbox = ShortPayloadOutbox::with(&postgres, &table("outbox_1", "timestamp"));
-    outbox.set("TABLE", "public.outbox_*").set("AFTER_PUBLISH", "delete").run("setup");
+    outbox.set("TABLE", "public.outbox_*").set("AFTER_PUBLISH", "delete");
+    outbox.set("COLUMNS_TIME_ZONE", "Asia/Tokyo").run("setup");
     let relay = outbox.walpost("run").spawn();
     let insert = |name: &str| {
         format!(
@@ -318,7 +325,7 @@ fn the_rows_of_shards_and_of_joining_and_blocked_tables_wait_too_slow() {
         outbox.sql.value("select string_agg(payload, ' ' order by id) from outbox_2") == "joined blocked"
     });
     let is_in_an_hour = "select count(*) from walpost.waiting_rows where due_at - now() between '50 min' and '1 hour'";
-    wait_for(seconds(30), "the offsets", || outbox.sql.number(is_in_an_hour) == 2);
+    wait_for(seconds(30), "the entries", || outbox.sql.number(is_in_an_hour) == 2);
     outbox.sql.execute("update outbox_2 set available_at = now()");
     outbox.wait_published("with-joined with-blocked joined blocked");
 }
@@ -329,6 +336,7 @@ fn setup_refuses_a_table_whose_rows_cannot_wait() {
     let trigger = "create function noop() returns trigger language plpgsql as 'begin return old; end';
                    create trigger archive after delete on outbox_messages for each row execute function noop()";
     let two_zones = "insert into outbox_messages (available_at) select now() + '9 hours' from generate_series(1, 3)";
+    let changing_key = "alter table outbox_messages drop id, add primary key (message_id, available_at)";
     // The future row is not among the newest ones, and the other future times are no due times.
     let unknown_name = "alter table outbox_messages rename available_at to expires_at;
                         alter table outbox_messages add locked_until timestamptz, add embargo timestamptz;
@@ -339,8 +347,9 @@ fn setup_refuses_a_table_whose_rows_cannot_wait() {
         (trigger, "trigger archive", ("AVAILABLE_AT", "")),
         ("alter table outbox_messages drop id", "no primary key", ("AVAILABLE_AT", "")),
         ("alter table outbox_messages alter available_at type text", "timestamp or an integer", ("AVAILABLE_AT", "")),
-        ("alter table outbox_messages drop created_at", "no creation time", ("TIME_ZONE", "UTC")),
-        (two_zones, "another one", ("TIME_ZONE", "Asia/Tokyo")),
+        (changing_key, "primary key includes available_at", ("AVAILABLE_AT", "")),
+        ("alter table outbox_messages drop created_at", "suggest none", ("TIME_ZONE", "UTC")),
+        (two_zones, "Asia/Tokyo", ("TIME_ZONE", "Asia/Tokyo")),
         (
             "alter table outbox_messages rename available_at to scheduled_at",
             "may say when",
@@ -350,6 +359,9 @@ fn setup_refuses_a_table_whose_rows_cannot_wait() {
     ] {
         let mut outbox = outbox_with(&postgres, "timestamp");
         outbox.sql.execute(change);
+        if setting.0 != "TIME_ZONE" {
+            outbox.set("COLUMNS_TIME_ZONE", "UTC");
+        }
         let said = outbox.refuses("setup", 78);
         assert!(said.contains(reason) && said.contains(&format!("columns.{}", setting.0.to_lowercase())), "{said}");
         outbox.set(&format!("COLUMNS_{}", setting.0), setting.1).run("setup");
@@ -399,4 +411,48 @@ fn rows_wait_while_their_release_fails_and_a_rejected_row_holds_up_no_other_slow
         .sql
         .execute("alter table outbox_messages drop constraint newer; update walpost.waiting_rows set try_at = now()");
     outbox.wait_published("sound rejected");
+    relay.wait_status(seconds(20), "the end of the warning", |status| {
+        (!status["warnings"].to_string().contains("scheduled_rows")).then_some(())
+    });
+}
+
+#[test]
+fn an_earlier_time_is_found_through_the_index_of_a_polling_relay_slow() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = outbox_with(&postgres, "timestamp(0)");
+    outbox.sql.execute("create index on outbox_messages (published_at, available_at, id); set timezone = 'Asia/Tokyo'");
+    outbox.set("COLUMNS_TIME_ZONE", "Asia/Tokyo").run("setup");
+    outbox.sql.execute(
+        "insert into outbox_messages (payload, available_at) select n, now() + '1 day' from generate_series(1, 40000) n",
+    );
+    outbox.catch_up();
+    make_due(&outbox, "1");
+    let _relay = outbox.walpost("run").spawn();
+    outbox.wait_published("1");
+    // Page by page, it would take at least 25 seconds to reach all of these entries.
+    outbox.sql.execute(
+        "update outbox_messages set available_at = now() - (40000 - id) * interval '1 min' where id in (2, 31000, 40000)",
+    );
+    wait_for(seconds(15), "the advanced rows", || outbox.published() == "1 2 31000 40000");
+}
+
+#[test]
+fn the_teardown_of_one_slot_keeps_the_entries_that_another_needs() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = outbox_with(&postgres, "timestamptz");
+    let other = |command: &str| {
+        let command = outbox.walpost(command).slot("other").env("WALPOST_PUBLICATION", "other");
+        command.succeeds(seconds(60))
+    };
+    outbox.run("setup");
+    other("setup");
+    delay(&outbox, "1 day", "needed never");
+    outbox.catch_up();
+    other("run --until-caught-up");
+    other("teardown --yes");
+    make_due(&outbox, "needed");
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "needed");
+    outbox.run("teardown --yes");
+    assert_eq!(outbox.sql.number(ENTRIES), 0);
 }

@@ -105,10 +105,6 @@ impl Run<'_> {
             self.outbox.run("setup --install scheduled");
         }
         self.prepare_copies();
-        // Before a table's first published row, a cancellation makes a recovery wait for an operator, as the manual says.
-        if self.history.has_due_column {
-            self.write(Transaction::Plain, if layout == Layout::Tenants { 4 } else { 0 }, 0);
-        }
         self.outbox.catch_up();
         self.relay = Some(self.outbox.walpost("run").spawn());
     }
@@ -196,6 +192,9 @@ impl Run<'_> {
             Step::Schedule(step) => self.apply_to_schedule(step),
             Step::Stop | Step::Kill => {
                 self.wait("a session", || self.is_recovered());
+                if self.history.has_schedule {
+                    self.begin_series();
+                }
                 let relay = self.relay.take().expect("a relay");
                 if matches!(step, Step::Kill) { relay.kill9() } else { relay.stop() }
             }
@@ -206,6 +205,11 @@ impl Run<'_> {
     fn start(&mut self, obstacle: Obstacle) {
         if self.loses_slot {
             self.invalidate();
+            self.has_operator |= self.lacks_published_row();
+        }
+        if self.history.has_schedule {
+            self.complete_series();
+            self.begin_late_changes();
         }
         // An operator's command would wait for the obstacle.
         let obstacle = if self.has_operator { Obstacle::None } else { obstacle };
@@ -358,7 +362,8 @@ impl Run<'_> {
         });
     }
 
-    fn finish(self) -> BTreeMap<String, Arrivals> {
+    fn finish(mut self) -> BTreeMap<String, Arrivals> {
+        self.finish_late_changes();
         self.wait("the end of a recovery", || self.is_streaming());
         Kafka::shared().alter_topic(&self.outbox.name, &[("max.message.bytes", "100000")]);
         self.wait("every event", || {

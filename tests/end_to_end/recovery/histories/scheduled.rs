@@ -6,16 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kit::*;
 
+use super::due_in_outages::LateChange;
 use super::history::{Change, Due, Layout, ScheduleStep};
 use super::run::Run;
 
-const DUE_MS: &str = "floor(extract(epoch from available_at) * 1000)::bigint";
+pub const DUE_MS: &str = "floor(extract(epoch from available_at) * 1000)::bigint";
 
 /// What the application was told about its scheduled events, by their numbers.
 #[derive(Default)]
 pub struct Ledger {
     /// All events, in the order in which they were scheduled.
     numbers: Vec<u64>,
+    /// Those that [`ScheduleStep::Add`] has scheduled.
+    added: Vec<u64>,
+    pub late_changes: Vec<LateChange>,
+    /// The number of the last event of the current series.
+    pub series: u64,
     /// The last due time of each event that is not cancelled, in milliseconds since 1970.
     due_ms: BTreeMap<u64, i64>,
 }
@@ -43,7 +49,7 @@ impl Run<'_> {
         if self.history.layout == Layout::Tenants { "tenant_4.outbox" } else { "tenant_0.outbox" }
     }
 
-    fn scheduled_table(&self) -> String {
+    pub fn scheduled_table(&self) -> String {
         format!("{}{}", self.scheduling_outbox(), if self.history.has_due_column { "" } else { "_scheduled" })
     }
 
@@ -61,11 +67,12 @@ impl Run<'_> {
     pub fn apply_to_schedule(&mut self, step: ScheduleStep) {
         match step {
             ScheduleStep::Add(due) => {
-                self.schedule(due);
+                let number = self.schedule(due);
+                self.ledger.added.push(number);
             }
             ScheduleStep::Change(change, index) => {
                 let application = self.postgres.sql(&self.outbox.name);
-                self.change(&application, change, self.ledger.numbers[index]);
+                self.change(&application, change, self.ledger.added[index]);
             }
             ScheduleStep::ChangeDuringRelease(change) => self.change_during_release(change),
             ScheduleStep::Release if self.history.has_due_column => {}
@@ -75,7 +82,7 @@ impl Run<'_> {
         }
     }
 
-    fn schedule(&mut self, due: Due) -> u64 {
+    pub fn schedule(&mut self, due: Due) -> u64 {
         self.events += 1;
         let number = self.events;
         // In the outbox, a delay of less than two seconds would be ignored.
@@ -95,22 +102,38 @@ impl Run<'_> {
         number
     }
 
-    fn change(&mut self, application: &Sql, change: Change, number: u64) {
+    /// Returns the statement that changes an event unless it is too late.
+    pub fn change_statement(&self, change: Change, number: u64) -> String {
         let table = self.scheduled_table();
         let statement = match change {
             Change::Cancel => format!("delete from {table}"),
             Change::Reschedule(due) => format!("update {table} set available_at = {}", time(due)),
         };
-        let changed = application
-            .optional(&format!("{statement} where payload = '{number}' and {} returning {DUE_MS}", self.is_waiting()));
-        let Some(due_ms) = changed else { return };
+        format!("{statement} where payload = '{number}' and {}", self.is_waiting())
+    }
+
+    fn change(&mut self, application: &Sql, change: Change, number: u64) {
+        let statement = format!("{} returning {DUE_MS}", self.change_statement(change, number));
+        if let Some(due_ms) = application.optional(&statement) {
+            self.note_change(number, change, due_ms.parse().expect("a number"));
+        }
+    }
+
+    pub fn note_change(&mut self, number: u64, change: Change, due_ms: i64) {
         match change {
             Change::Cancel => {
                 self.ledger.due_ms.remove(&number);
                 self.owed.remove(&number);
             }
-            Change::Reschedule(due) => self.note_due_time(number, due, due_ms.parse().expect("a number")),
+            Change::Reschedule(due) => self.note_due_time(number, due, due_ms),
         }
+    }
+
+    /// Returns whether a recovery could take a cancellation for the loss of a row, as the manual says.
+    pub fn lacks_published_row(&self) -> bool {
+        let table = self.scheduling_outbox();
+        let lacks_row = format!("select count(*) = 0 from walpost.last_rows where table_oid = '{table}'::regclass");
+        self.history.has_due_column && self.outbox.sql.is_true(&lacks_row)
     }
 
     fn note_due_time(&mut self, number: u64, due: Due, due_ms: i64) {
