@@ -261,7 +261,7 @@ fn the_entries_of_a_release_that_guessed_the_zone_are_released_on_time() {
     assert!(check.outcome == "fail" && check.remedy.contains("columns.time_zone"), "{check:?}");
     assert!(outbox.refuses("setup", 78).contains("columns.time_zone"));
     assert_eq!(outbox.sql.number("select max(format)::int8 from walpost.schema_version"), 6);
-    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").run("setup");
+    outbox.walpost("setup").env("WALPOST_COLUMNS_TIME_ZONE", "America/New_York").succeeds(seconds(60));
     assert!(outbox.sql.value("select prosrc from pg_proc where proname = 'release_scheduled'").contains("inserted"));
 
     outbox.use_program(Some(release("fc01f62")));
@@ -270,7 +270,7 @@ fn the_entries_of_a_release_that_guessed_the_zone_are_released_on_time() {
     outbox.catch_up();
     assert_eq!(outbox.published(), "second old");
 
-    outbox.use_program(None);
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").use_program(None);
     // The wrong times of the entries must neither release a row nor hold one back.
     outbox.sql.execute("update walpost.waiting_rows set due_at = now(), try_at = now() where key = '{3}'");
     make_due(&outbox, "late");

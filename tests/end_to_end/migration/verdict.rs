@@ -99,12 +99,15 @@ fn doctor_and_the_dry_run_count_the_rows_that_the_polling_relay_holds_back() {
     );
     assert_eq!(doctor.output(seconds(60)).check("table.schedule").outcome, "ok");
     let (_, saw, _) = verdict(&doctor);
-    for kind in ["failed to send 2 rows", "1 of 5 recent rows"] {
+    for kind in ["failed to send 1 row", "has postponed 1 row", "1 of 5 recent rows"] {
         assert!(saw.contains(kind), "{kind} in {saw}");
     }
     outbox.run("setup");
     let dry_run = outbox.run("backfill --where-unpublished --dry-run");
-    assert!(dry_run.stderr.contains("failed to send 2 rows"), "{dry_run:?}");
+    assert!(
+        dry_run.stderr.contains("failed to send 1 row") && dry_run.stderr.contains("has postponed 1 row"),
+        "{dry_run:?}"
+    );
     assert!(dry_run.stderr.contains("according to attempts"), "{dry_run:?}");
     assert!(dry_run.stdout.contains("2 rows not due yet") && dry_run.stdout.contains("1 row cannot be sent"));
 }

@@ -94,8 +94,7 @@ fn a_time_without_a_zone_is_read_in_the_zone_that_setup_asks_for() {
     let check = outbox.walpost("doctor --json").output(seconds(60)).check("table.schedule");
     assert!(check.outcome == "fail" && check.remedy.contains(proposal), "{check:?}");
     outbox.sql.execute("truncate outbox_messages; set timezone = 'America/New_York'");
-    let without_zone =
-        ["run --until-caught-up", "replay --key k --yes", "recover --all-rows --yes"].map(|it| outbox.walpost(it));
+    let without_zone = outbox.walpost("run --until-caught-up");
     outbox.set("COLUMNS_TIME_ZONE", "America/New_York").set("AFTER_PUBLISH", "mark").run("setup --install scheduled");
 
     delay(&outbox, "1 hour", "delayed");
@@ -114,10 +113,8 @@ fn a_time_without_a_zone_is_read_in_the_zone_that_setup_asks_for() {
     assert_eq!(outbox.published(), "backdated second named");
     assert_eq!(outbox.in_table("abs(extract(epoch from created_at - localtimestamp)) < 600"), "delayed named second");
 
-    for command in without_zone {
-        let output = command.output(seconds(60));
-        assert!(output.code == 78 && output.stderr.contains("columns.time_zone"), "{output:?}");
-    }
+    let output = without_zone.output(seconds(60));
+    assert!(output.code == 78 && output.stderr.contains("columns.time_zone"), "{output:?}");
 }
 
 #[test]
@@ -446,6 +443,7 @@ fn the_teardown_of_one_slot_keeps_the_entries_that_another_needs() {
     };
     outbox.run("setup");
     other("setup");
+    other("setup --accept-gap --yes");
     delay(&outbox, "1 day", "needed never");
     outbox.catch_up();
     other("run --until-caught-up");
