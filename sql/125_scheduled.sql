@@ -180,7 +180,9 @@ BEGIN
     WITH scheduled_columns AS (
         SELECT attname FROM pg_attribute WHERE attrelid = scheduled AND attnum > 0 AND NOT attisdropped
     ), outbox_columns AS (
-        SELECT * FROM walpost.released_columns(outbox, created_at, 'available_at')
+        SELECT attname, coalesce(checked_source, source) AS source
+        FROM walpost.released_columns(outbox, created_at)
+        LEFT JOIN walpost.checked_times(outbox, created_at, 'available_at') USING (attname)
     )
     SELECT string_agg(quote_ident(attname), ', ' ORDER BY attname),
            string_agg(source, ', ' ORDER BY attname),
@@ -199,12 +201,19 @@ BEGIN
     END IF;
 
     move_rows := format($sql$
-        WITH due AS (DELETE FROM %s WHERE %s RETURNING *), inserted AS (
-            INSERT INTO %s (%s) SELECT %s FROM due ORDER BY due.available_at, due.release_order RETURNING 1)
-        SELECT (SELECT count(*) FROM due), (SELECT count(*) FROM inserted)
+        WITH due AS (
+            DELETE FROM %1$s WHERE %2$s RETURNING *
+        ), routed AS MATERIALIZED (
+            SELECT walpost.routed_rows(%3$L) AS walpost_routed
+        ), inserted AS (
+            INSERT INTO %3$s (%4$s) SELECT %5$s FROM due, routed ORDER BY due.available_at, due.release_order RETURNING 1
+        )
+        SELECT FROM due WHERE (
+            SELECT walpost.require_inserts(%3$L, (SELECT count(*) FROM due), (SELECT count(*) FROM inserted), walpost_routed)
+            FROM routed)
         $sql$, scheduled, is_still_due, outbox, target_columns, source_values);
 
-    released := walpost.release_batch(outbox, lock_batch, move_rows, reject_row);
+    released := walpost.release_batch(lock_batch, move_rows, reject_row);
     EXECUTE measure_delay INTO overdue_seconds;
 END
 $walpost_release$;

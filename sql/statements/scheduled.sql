@@ -75,7 +75,7 @@ SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND prona
 
 -- name: has_outdated_function
 SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND pronamespace = to_regnamespace('walpost')
-               AND prosrc NOT LIKE '%release_batch(outbox,%')
+               AND prosrc NOT LIKE '%require_inserts%')
 
 -- name: trial
 -- A release without rows, for which Postgres checks everything that does not depend on a row. No row has this ctid.

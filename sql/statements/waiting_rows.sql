@@ -4,8 +4,7 @@ SELECT to_regnamespace('walpost') IS NOT NULL
 
 -- name: is_installed
 -- Returns whether the table and the functions exist, and whether the session's role may use the table.
-SELECT count(*) > 0 AND EXISTS (
-           SELECT FROM pg_proc WHERE proname = 'release_batch' AND pronargs = 4 AND pronamespace = to_regnamespace('walpost')),
+SELECT count(*) > 0 AND EXISTS (SELECT FROM pg_proc WHERE proname = 'require_inserts' AND pronamespace = to_regnamespace('walpost')),
        bool_and(has_table_privilege(c.oid, privilege)) IS TRUE
 FROM pg_class c, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) privilege
 WHERE relname = 'waiting_rows' AND relnamespace = to_regnamespace('walpost')
@@ -168,10 +167,11 @@ WHERE $2::text IS NULL
       AND NOT EXISTS (SELECT FROM walpost.parked_messages WHERE slot_name = $2::text AND topic = $3::text)
 
 -- name: released_columns
-SELECT attname::text, source FROM walpost.released_columns($1::oid::regclass, $2::text::name, $3::text::name)
+SELECT attname::text, coalesce(checked_source, source) FROM walpost.released_columns($1::oid::regclass, $2::text::name)
+LEFT JOIN walpost.checked_times($1::oid::regclass, $2::text::name, $3::text::name) USING (attname)
 
 -- name: release
-SELECT walpost.release_batch($1::oid::regclass, $2::text, $3::text, $4::text)
+SELECT walpost.release_batch($1::text, $2::text, $3::text)
 
 -- name: lock_batch
 -- A row waits until the checkpoint has passed it. Postgres could otherwise send it again, and it would be listed and
@@ -211,11 +211,15 @@ WITH entry AS MATERIALIZED (
 ), postponed AS (
     UPDATE walpost.waiting_rows SET try_at = now() + interval '1 s'
     WHERE ctid = ANY (ARRAY(SELECT walpost_entry FROM entry EXCEPT SELECT walpost_entry FROM due))
+), routed AS MATERIALIZED (
+    SELECT walpost.routed_rows(outbox_oid) AS walpost_routed
 ), inserted AS (
-    INSERT INTO outbox_messages (target_columns) SELECT source_values FROM due ORDER BY walpost_time, walpost_position
+    INSERT INTO outbox_messages (target_columns) SELECT source_values FROM due, routed ORDER BY walpost_time, walpost_position
     RETURNING 1
 )
-SELECT (SELECT count(*) FROM due), (SELECT count(*) FROM inserted)
+SELECT FROM due WHERE (
+    SELECT walpost.require_inserts(outbox_oid, (SELECT count(*) FROM due), (SELECT count(*) FROM inserted), walpost_routed)
+    FROM routed)
 
 -- name: reject_row
 UPDATE walpost.waiting_rows SET release_error = $2, try_at = walpost.release_retry_time(due_at) WHERE ctid = ANY ($1)

@@ -150,7 +150,7 @@ impl DueTable {
         if let Some(zone) = self.due.as_ref().and_then(|due| due.zone.as_deref()) {
             rows.batch(&zone_setting(zone)).await?;
         }
-        let params: Params<'_> = &[&self.facts.oid, &lock_batch, &move_rows, &statement!(waiting_rows, reject_row)];
+        let params: Params<'_> = &[&lock_batch, &move_rows, &statement!(waiting_rows, reject_row)];
         let released = rows.one(statement!(waiting_rows, release), params).await?;
         rows.commit(transaction).await?;
         Ok(Release::Done { rows: released, was_full })

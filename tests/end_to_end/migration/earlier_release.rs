@@ -262,7 +262,9 @@ fn the_entries_of_a_release_that_guessed_the_zone_are_released_on_time() {
     assert!(outbox.refuses("setup", 78).contains("columns.time_zone"));
     assert_eq!(outbox.sql.number("select max(format)::int8 from walpost.schema_version"), 6);
     outbox.walpost("setup").env("WALPOST_COLUMNS_TIME_ZONE", "America/New_York").succeeds(seconds(60));
-    assert!(outbox.sql.value("select prosrc from pg_proc where proname = 'release_scheduled'").contains("inserted"));
+    assert!(
+        outbox.sql.value("select prosrc from pg_proc where proname = 'release_scheduled'").contains("require_inserts")
+    );
 
     outbox.use_program(Some(release("fc01f62")));
     make_due(&outbox, "old");
