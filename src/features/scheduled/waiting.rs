@@ -80,6 +80,7 @@ pub(crate) struct WaitingRows {
     /// The table that was compared last.
     compared: u32,
     compare_at: Instant,
+    previous_cost: Duration,
     stream_time: StreamTime,
     /// The time since which each table has had a late row.
     late_since: BTreeMap<u32, Instant>,
@@ -94,6 +95,7 @@ impl WaitingRows {
             comparisons: BTreeMap::new(),
             compared: 0,
             compare_at: Instant::now(),
+            previous_cost: Duration::ZERO,
             stream_time: StreamTime::default(),
             late_since: BTreeMap::new(),
         }
@@ -249,7 +251,10 @@ impl WaitingRows {
                 break;
             }
         }
-        self.compare_at = began + COMPARE_EVERY.max(cost * COMPARE_PAUSE_FACTOR);
+        // A single slow page may be due to a busy server, and must not hide an earlier time for long.
+        let usual_cost = cost.min(self.previous_cost);
+        self.previous_cost = cost;
+        self.compare_at = began + COMPARE_EVERY.max(usual_cost * COMPARE_PAUSE_FACTOR);
         has_changes
     }
 
