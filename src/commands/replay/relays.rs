@@ -55,12 +55,15 @@ pub(super) struct Goal {
 impl SlotProgress {
     async fn read(session: &SqlSession, slot: &str) -> Fallible<SlotProgress> {
         let facts = slot::facts(session, slot).await?;
+        // A relay that changes its protocol reserves the slot while it reconnects.
+        let is_held =
+            facts.as_ref().is_some_and(|facts| facts.active) || leader::is_slot_reserved(session, slot).await?;
         let checkpoint = checkpoint::read(session, slot).await?;
         let is_recovering = checkpoint.as_ref().is_some_and(|it| it.state == LastHolderState::Recovering);
         let checkpoint = if is_recovering { None } else { checkpoint };
         Ok(SlotProgress {
             slot: slot.to_owned(),
-            is_served: is_recovering || facts.as_ref().is_some_and(|facts| facts.active),
+            is_served: is_recovering || is_held,
             is_usable: facts.is_some_and(|facts| facts.lost().is_none()),
             confirmed: checkpoint.as_ref().map(|it| it.confirmed_lsn),
             horizon: checkpoint.as_ref().and_then(|it| it.horizon),

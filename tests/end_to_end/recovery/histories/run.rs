@@ -44,7 +44,10 @@ pub struct Run<'a> {
 
 pub fn arrivals(history: &History, loses_slot: bool) -> BTreeMap<String, Arrivals> {
     let tracks_commits = matches!(history.order, OrderFact::CommitTimestamp);
-    let builder = Postgres::builder(MAJOR).conf("max_connections = 40").conf("logical_decoding_work_mem = 64kB");
+    // In a third of the histories, Postgres streams the larger transactions.
+    let memory = if history.steps.len().is_multiple_of(3) { "64kB" } else { "64MB" };
+    let builder =
+        Postgres::builder(MAJOR).conf("max_connections = 40").conf(&format!("logical_decoding_work_mem = {memory}"));
     let postgres = &builder.conf(&format!("track_commit_timestamp = {tracks_commits}")).start();
     postgres.waive_audit("too_large", "a discarded message may be cleaned up");
     let outbox = ShortPayloadOutbox::with(postgres, "");
