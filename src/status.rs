@@ -24,7 +24,9 @@ pub(crate) mod client;
 mod describe;
 mod events;
 mod failover;
+mod incidents;
 mod latency_histogram;
+mod lateness;
 mod summary;
 mod health;
 mod json;
@@ -40,6 +42,7 @@ mod runbook;
 mod scheduled;
 pub(crate) mod server;
 mod cleanup_metrics;
+mod topic_metrics;
 mod traces;
 mod warnings;
 
@@ -52,16 +55,20 @@ pub use health::{
     ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
     WalStatus,
 };
+pub use incidents::IncidentStatus;
 pub use json::json_text;
 pub use latency_histogram::LatencyHistogram;
+pub(crate) use lateness::SilenceWatch;
+pub use lateness::{LATE_AFTER, Silence};
 pub use leader::LeaderStatus;
-pub use metrics::{Activity, Metrics, Target, TopicMetrics};
+pub use metrics::{Activity, Metrics, Target};
 pub use opentelemetry::Context as Trace;
 pub use process_status::ProcessStatus;
 pub use recent::{EventStatus, LagAndRateHistory, RecentActivity, TopicStatus};
 pub use rings::{RingReport, RingStatus};
 pub use scheduled::ScheduledStatus;
 pub use summary::{KeyFigure, Severity, outbox_title, overall_severity, readiness, severity, state_title, summaries};
+pub use topic_metrics::TopicMetrics;
 pub use traces::{TraceExporter, TracesError};
 pub use warnings::{WarningKind, WarningStatus};
 
@@ -94,6 +101,7 @@ struct MutexGuardedStatus {
     waiting_topics: Vec<String>,
     confirmed_at: Option<Instant>,
     warnings: warnings::Warnings,
+    silences: Vec<Silence>,
 }
 
 impl Telemetry {
@@ -117,6 +125,7 @@ impl Telemetry {
                 waiting_topics: Vec::new(),
                 confirmed_at: None,
                 warnings: warnings::Warnings::default(),
+                silences: Vec::new(),
             }),
             traces: OnceLock::new(),
             is_shard: shard.is_some(),
@@ -248,6 +257,16 @@ impl Telemetry {
     /// Returns the time at which the relay began to recover, or the current time if it is not recovering.
     pub fn recovery_began(&self) -> SystemTime {
         SystemTime::now() - self.lock().recovering_since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
+    /// Reports that Kafka has acknowledged nothing for a while, although records were waiting.
+    pub(crate) fn kafka_was_silent(&self, silence: Silence) {
+        silence.add_to(&mut self.lock().silences);
+    }
+
+    /// Returns the latest of these periods, with the newest last.
+    pub(crate) fn silences(&self) -> Vec<Silence> {
+        self.lock().silences.clone()
     }
 
     /// Reports the topics that reject their records.

@@ -116,9 +116,12 @@ async fn run(mut settings: Settings, args: &RunArgs, events: Events) -> Fallible
     );
     let cleanup = CleanupThread::start(&outbox, &status, &shutdown, until_caught_up)?;
     systemd::start(status.clone(), shutdown.clone())?;
+    let incidents = tokio::spawn(status.clone().watch_incidents());
     // A scheduled event must not be used up by a run that only prints it.
     let releases_scheduled = !args.to_stdout;
     let outcome = fleet::run(&outbox, options, releases_scheduled, telemetry, &status, shutdown.clone()).await;
+    incidents.abort();
+    status.finish_incident();
     if until_caught_up && outcome.is_ok() {
         cleanup.finish().await;
     }

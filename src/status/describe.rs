@@ -1,7 +1,6 @@
 //! Formats a status as readable text for the status page and for `walpost status`. This module does no I/O.
 
 use super::health::{ConnectionStatus, ShardStatus, SlotStatus, Status, WalStatus};
-use super::metrics::LATENCY_BUCKETS;
 use crate::units::{counted, human_bytes, human_estimate, human_seconds};
 
 /// The amount of WAL that a healthy slot may retain beyond its lag. Postgres retains whole segments, and advances
@@ -33,6 +32,7 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         (shard.slot.name.clone().unwrap_or_else(|| format!("shard {index}")), Some(shard_line(shard)))
     });
     let cleanup = status.cleanup_error.as_ref().map(|error| ("cleanup", Some(format!("failing: {error}"))));
+    let incident = status.last_incident.as_ref().map(|incident| ("last incident", Some(incident.to_string())));
     let recovery = status.last_recovery.as_ref().map(|recovery| ("last recovery", Some(recovery.to_string())));
     let phantoms = status.phantoms.as_ref().map(|phantoms| ("phantoms", Some(phantoms.to_string())));
     let ring = status.rings.first().map(|ring| match status.rings.len() {
@@ -40,7 +40,8 @@ pub fn facts(status: &Status) -> Vec<(String, Option<String>)> {
         count => ("ring", Some(format!("{ring} (the first of {count} rings)"))),
     });
     let scheduled = status.scheduled.as_ref().map(|scheduled| ("scheduled", Some(scheduled.to_string())));
-    let facts = facts.into_iter().chain(scheduled).chain(ring).chain(cleanup).chain(recovery).chain(phantoms);
+    let facts =
+        facts.into_iter().chain(scheduled).chain(ring).chain(cleanup).chain(incident).chain(recovery).chain(phantoms);
     facts.map(|(label, value)| (label.to_owned(), value)).chain(shards).collect()
 }
 
@@ -52,8 +53,8 @@ pub fn or_unknown(value: Option<impl ToString>) -> String {
 pub(super) fn latency_bound(seconds: f64) -> String {
     match seconds {
         ..1.0 => format!("< {} ms", seconds * 1000.0),
-        _ if LATENCY_BUCKETS.last() == Some(&seconds) => "minutes".to_owned(),
-        _ => format!("< {seconds} s"),
+        ..=120.0 => format!("< {seconds} s"),
+        _ => format!("< {} min", (seconds / 60.0).ceil()),
     }
 }
 

@@ -54,7 +54,7 @@ struct EventGroup {
 }
 
 impl Events {
-    /// Records a change of a relay's state or reason.
+    /// Records a change of a relay's state or reason, or the end of an incident.
     pub(super) fn state(&self, level: Level, text: String) {
         self.lock().add(None, None, level, text);
     }

@@ -8,6 +8,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::failover::{PhantomStatus, RecoveryStatus};
+use super::incidents::IncidentStatus;
+use super::lateness::LATE_AFTER;
 use super::leader::LeaderStatus;
 use super::recent::RecentActivity;
 use super::rings::RingStatus;
@@ -120,6 +122,8 @@ pub struct Status {
     /// Likely mistakes of the operator, which do not stop the relay.
     #[serde(default)]
     pub warnings: Vec<WarningStatus>,
+    /// The last incident that this process has closed.
+    pub last_incident: Option<IncidentStatus>,
     /// The last automatic recovery that this process has completed.
     pub last_recovery: Option<RecoveryStatus>,
     /// The records whose transactions were lost in the last failover.
@@ -134,7 +138,7 @@ pub struct Status {
     pub table: Option<String>,
     /// The version of the responding relay.
     pub version: Option<String>,
-    /// The activity of the last ten minutes.
+    /// The activity of the last hour.
     pub recent: Option<RecentActivity>,
     /// The shards that this process relays. The field is omitted if the outbox is not sharded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -212,11 +216,18 @@ impl Status {
 
     /// Returns for how many seconds the oldest row has been waiting, if that is far longer than a delivery takes.
     pub(super) fn unusual_wait(&self) -> Option<f64> {
-        const USUAL_SECONDS_MAX: f64 = 5.0;
         if !self.reads_rows() {
             return None;
         }
-        self.oldest_unconfirmed_seconds.filter(|seconds| *seconds > USUAL_SECONDS_MAX)
+        self.oldest_unconfirmed_seconds.filter(|seconds| *seconds > LATE_AFTER.as_secs_f64())
+    }
+
+    /// Returns the number of events that the relay has read, and that are in flight or parked.
+    pub(super) fn waiting_events(&self) -> Option<u64> {
+        if !self.reads_rows() {
+            return None;
+        }
+        Some(self.in_flight.messages? + self.parked.messages.unwrap_or(0))
     }
 
     /// Returns whether rows are not being published, or only with a delay.
@@ -399,7 +410,7 @@ mod tests {
             "kafka": { "connected": null, "error": null },
             "postgres": { "connected": null, "error": null },
             "producers": { "count": null, "direct": null, "reason": null, "throttled": null },
-            "cleanup_error": null, "warnings": [], "last_recovery": null, "phantoms": null,
+            "cleanup_error": null, "warnings": [], "last_incident": null, "last_recovery": null, "phantoms": null,
             "leader": null, "database": null, "database_id": null, "table": null,
             "version": null,
             "recent": null,

@@ -6,7 +6,7 @@
 //! it in batches. Only [`super::Telemetry`] sets the gauges that mirror the status, and they are NaN while unknown.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use prometheus::core::Collector;
@@ -18,6 +18,8 @@ use prometheus::{
 use super::failover::FailoverMetrics;
 use super::health::{State, Status, WalStatus};
 use super::latency_histogram::LatencyHistogram;
+use super::lateness::LateCounter;
+use super::topic_metrics::TopicMetrics;
 use crate::message::outbox::PoisonReason;
 
 /// The maximum number of values of the label `topic`. Additional topics are counted under [`OTHER`]. A topic template
@@ -79,6 +81,7 @@ pub struct Metrics {
     pub(super) process: Registry,
     topics: Mutex<HashMap<String, TopicMetrics>>,
     end_to_end_latency: HistogramVec,
+    pub(super) late: Arc<LateCounter>,
     /// The time from handing a record to the producer to its acknowledgement.
     pub publish_latency: Histogram,
     pub messages_published: IntCounter,
@@ -121,36 +124,6 @@ pub struct Metrics {
     state: IntGaugeVec,
 }
 
-/// The counters of one topic. Callers should look them up once and keep them. Cloning is cheap.
-#[derive(Clone)]
-pub struct TopicMetrics {
-    /// The count for this topic only. It is not exported, because the latency histogram has the same count.
-    own: IntCounter,
-    messages: IntCounter,
-    bytes: IntCounter,
-    end_to_end: Histogram,
-}
-
-impl TopicMetrics {
-    /// Counts acknowledged records. `bytes` is the total size of their keys, values and headers.
-    pub fn published(&self, messages: u64, bytes: u64) {
-        self.own.inc_by(messages);
-        self.messages.inc_by(messages);
-        self.bytes.inc_by(bytes);
-    }
-
-    /// Records the latency from commit to acknowledgement for `messages` rows that were committed together.
-    pub fn observe_end_to_end(&self, latency: Duration, messages: u64) {
-        observe(&self.end_to_end, latency, messages);
-    }
-
-    /// Returns the number of end-to-end latencies and their sum in seconds.
-    #[cfg(test)]
-    pub(crate) fn observed(&self) -> (u64, f64) {
-        (self.end_to_end.get_sample_count(), self.end_to_end.get_sample_sum())
-    }
-}
-
 impl Metrics {
     /// Registers all metrics. `version` and `details`, such as `("librdkafka", "2.12.1")`, become labels of
     /// `walpost_build_info`. `shard` becomes a label of every metric that belongs to this relay.
@@ -180,6 +153,7 @@ impl Metrics {
 
         let metrics = Metrics {
             topics: Mutex::default(),
+            late: Arc::default(),
             fine_latencies: OnceLock::new(),
             end_to_end_latency: add(
                 &registry,
@@ -361,6 +335,7 @@ impl Metrics {
             messages: self.messages_published.clone(),
             bytes: self.bytes_published.clone(),
             end_to_end: self.end_to_end_latency.with_label_values(&[name]),
+            late: self.late.clone(),
         };
         topics.insert(name.to_owned(), topic.clone());
         topic
@@ -461,7 +436,7 @@ impl Metrics {
 
 /// Observes a value `count` times. Larger counts use a local histogram, which needs no atomic operations until it is
 /// flushed.
-fn observe(histogram: &Histogram, latency: Duration, count: u64) {
+pub(super) fn observe(histogram: &Histogram, latency: Duration, count: u64) {
     let seconds = latency.as_secs_f64();
     if count < 4 {
         for _ in 0..count {

@@ -94,6 +94,9 @@ fn state(page: &mut String, status: &Status) {
         let text = with_code(&escaped(&format!("{}; {}", warning.reason, warning.remedy)));
         *page += &format!("<p class=\"remedy\"><b>Warning:</b> {text}</p>\n");
     }
+    if let Some(incident) = &status.last_incident {
+        *page += &format!("<p><b>Last incident:</b> {}</p>\n", with_code(&escaped(&incident.to_string())));
+    }
     if let Some(recovery) = &status.last_recovery {
         *page += &format!("<p><b>Last recovery:</b> {}</p>\n", escaped(&recovery.to_string()));
     }
@@ -137,6 +140,8 @@ fn charts(page: &mut String, status: &Status, recent: &RecentActivity) {
     *page += &chart::figure("Unconfirmed WAL", &status.lag_history(), Unit::Bytes, history.interval_seconds);
     if status.published.is_some() {
         *page += &chart::figure("Published", &history.published_per_second, Unit::Rate, history.interval_seconds);
+        let waiting = Vec::from_iter(history.waiting_events.iter().map(|count| count.map(|count| count as f64)));
+        *page += &chart::figure("Waiting events", &waiting, Unit::Count, history.interval_seconds);
     }
     *page += "</div>\n";
 }

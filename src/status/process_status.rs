@@ -3,18 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, SystemTime};
 
 use prometheus::proto::MetricFamily;
 use prometheus::{IntGauge, Opts, Registry, TextEncoder};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tracing::Level;
 
 use super::certificates::CertificateMetrics;
 use super::events::Events;
 use super::health::{
     ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
 };
+use super::incidents::{IncidentStatus, IncidentWatch, Look};
+use super::lateness::LateEvents;
 use super::metrics::add;
-use super::recent::Samples;
+use super::recent::{SAMPLE_EVERY, Samples};
 use super::recent_latency::{LatencyCounts, RecentLatencies};
 use super::warnings::{self, WarningKind};
 use super::{CleanupMetrics, Metrics, PartitionReport, RingReport, Telemetry};
@@ -34,6 +38,7 @@ pub struct ProcessStatus {
     info: Registry,
     samples: Mutex<Samples>,
     latencies: Mutex<LatencySamples>,
+    incidents: Mutex<IncidentWatch>,
     events: Events,
 }
 
@@ -78,6 +83,7 @@ impl ProcessStatus {
             info,
             samples,
             latencies,
+            incidents: Mutex::new(IncidentWatch::new(SystemTime::now())),
             events,
         })
     }
@@ -92,6 +98,8 @@ impl ProcessStatus {
 
     /// Removes a relay that has ended, unless it is the only one.
     pub fn hide(&self, ended: &Arc<Telemetry>) {
+        // This collects its last late events.
+        self.look_for_incident(IncidentWatch::observe);
         let mut relays = self.relays.write().unwrap_or_else(PoisonError::into_inner);
         if relays.len() > 1 {
             relays.retain(|relay| !Arc::ptr_eq(relay, ended));
@@ -136,16 +144,19 @@ impl ProcessStatus {
         let waiting = BTreeSet::from_iter(self.relays().iter().flat_map(|relay| relay.waiting_topics()));
         let mut recent = self.samples().recent(self.topics(), &self.events.failed(), &waiting);
         recent.events = self.events.newest();
+        let unseen = self.relays().iter().map(|relay| relay.metrics.late.worst_delay()).max().unwrap_or_default();
+        let worst = self.incidents().recent_worst_delay().max(unseen);
         let latencies = self.latencies().end_to_end.of_last_minute(self.latency_counts(Metrics::end_to_end_latencies));
-        (recent.latency_p50_seconds, recent.latency_p99_seconds) = (latencies.quantile(0.5), latencies.quantile(0.99));
+        recent.latency_p50_seconds = latencies.quantile(0.5, worst);
+        recent.latency_p99_seconds = latencies.quantile(0.99, worst);
         let latencies =
             self.latencies().acknowledgement.of_last_minute(self.latency_counts(Metrics::publish_latencies));
-        recent.acknowledgement_p50_seconds = latencies.quantile(0.5);
-        recent.acknowledgement_p99_seconds = latencies.quantile(0.99);
+        recent.acknowledgement_p50_seconds = latencies.quantile(0.5, worst);
+        recent.acknowledgement_p99_seconds = latencies.quantile(0.99, worst);
         Status { recent: Some(recent), database: self.database.clone(), rings: self.cleanup.rings(), ..self.now() }
     }
 
-    /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
+    /// Adds a sample to the history. Call it every [`SAMPLE_EVERY`].
     pub(super) fn sample(&self) {
         // Each leader passes this on to its standbys.
         self.relays().iter().for_each(|relay| relay.update(|status| status.cleanup_error = self.cleanup.failure()));
@@ -154,6 +165,38 @@ impl ProcessStatus {
         self.samples().add(Instant::now(), &now, topics);
         self.latencies().end_to_end.add(self.latency_counts(Metrics::end_to_end_latencies));
         self.latencies().acknowledgement.add(self.latency_counts(Metrics::publish_latencies));
+    }
+
+    /// Reports each incident when it has ended. This never returns.
+    pub async fn watch_incidents(self: Arc<Self>) {
+        loop {
+            self.look_for_incident(IncidentWatch::observe);
+            let pause = if self.incidents().is_open() { Duration::from_secs(1) } else { SAMPLE_EVERY };
+            sleep(pause).await;
+        }
+    }
+
+    /// Reports the events that have arrived late just before the process ends.
+    pub fn finish_incident(&self) {
+        self.look_for_incident(IncidentWatch::finish);
+    }
+
+    fn look_for_incident(&self, judge: fn(&mut IncidentWatch, &Look<'_>) -> Option<IncidentStatus>) {
+        let relays = self.relays();
+        let look = Look {
+            at: SystemTime::now(),
+            status: &self.now(),
+            late: relays.iter().filter_map(|relay| relay.metrics.late.take()).reduce(LateEvents::and),
+            last_silence: relays.iter().flat_map(|relay| relay.silences()).max_by_key(|silence| silence.until_ms),
+        };
+        let Some(incident) = judge(&mut self.incidents(), &look) else { return };
+        let line = format!("incident: {incident}");
+        tracing::info!("{line}");
+        self.events.state(Level::INFO, line);
+    }
+
+    fn incidents(&self) -> MutexGuard<'_, IncidentWatch> {
+        self.incidents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn latencies(&self) -> MutexGuard<'_, LatencySamples> {
@@ -185,7 +228,8 @@ impl ProcessStatus {
             [_] => each.remove(0),
             _ => aggregate(&self.outbox_name, each),
         };
-        Status { cleanup_error: self.cleanup.failure().or(of_leader), ..status }
+        let last_incident = self.incidents().last.clone();
+        Status { cleanup_error: self.cleanup.failure().or(of_leader), last_incident, ..status }
     }
 
     /// Returns whether the main loop of every relay has started.
@@ -259,6 +303,7 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
     let fastest = shards.iter().map(|status| &status.producers).max_by_key(|producers| producers.direct);
     Status {
         cleanup_error: None,
+        last_incident: None,
         rings: Vec::new(),
         warnings: warnings.into_values().cloned().collect(),
         last_recovery: shards.iter().filter_map(|s| s.last_recovery.as_ref()).max_by_key(|last| &last.at).cloned(),

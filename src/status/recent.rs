@@ -13,8 +13,8 @@ use crate::units::{Lsn, utc};
 /// How often a sample is taken.
 pub(crate) const SAMPLE_EVERY: Duration = Duration::from_secs(5);
 
-/// The number of samples that span ten minutes.
-const SAMPLES_MAX: usize = 121;
+/// The number of samples that span an hour.
+const SAMPLES_MAX: usize = 721;
 
 /// The number of intervals over which the message rate is averaged. WAL grows less evenly, so its rate uses a minute.
 const RATE_OVER: usize = 3;
@@ -30,7 +30,7 @@ const WAL_SEGMENT_BYTES: u64 = 16 << 20;
 /// The maximum number of topics in the status.
 const TOPICS_SHOWN: usize = 10;
 
-/// The field `recent` of the status, which describes the last ten minutes.
+/// The field `recent` of the status, which describes the last hour.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecentActivity {
@@ -42,7 +42,7 @@ pub struct RecentActivity {
     /// steadily, or if there is no limit.
     pub safe_wal_seconds: Option<f64>,
     /// The median and the 99th percentile of the time from commit to acknowledgement in the last minute. Each is the
-    /// upper bound of a bucket of the metric, and at most 300. Null if nothing was published.
+    /// upper bound of a bucket of the metric, or beyond 300 the worst delay. Null if nothing was published.
     pub latency_p50_seconds: Option<f64>,
     pub latency_p99_seconds: Option<f64>,
     /// The same for the time from the producer to the broker's acknowledgement.
@@ -64,6 +64,8 @@ pub struct LagAndRateHistory {
     pub interval_seconds: u64,
     pub lag_bytes: Vec<Option<u64>>,
     pub published_per_second: Vec<Option<f64>>,
+    /// The number of events in flight or parked.
+    pub waiting_events: Vec<Option<u64>>,
 }
 
 /// The message counts and the rate of one topic.
@@ -106,6 +108,7 @@ impl EventStatus {
 struct Sample {
     at: Instant,
     published: u64,
+    waiting_events: Option<u64>,
     lag_bytes: Option<u64>,
     retained_wal_bytes: Option<u64>,
     safe_wal_bytes: Option<i64>,
@@ -114,7 +117,7 @@ struct Sample {
     is_delayed: bool,
 }
 
-/// The samples of the last ten minutes.
+/// The samples of the last hour.
 #[derive(Default)]
 pub(super) struct Samples {
     samples: VecDeque<Sample>,
@@ -129,6 +132,7 @@ impl Samples {
         self.samples.push_back(Sample {
             at,
             published: status.published.unwrap_or_default(),
+            waiting_events: status.waiting_events(),
             lag_bytes: status.lag_bytes.filter(|_| seen),
             retained_wal_bytes: status.slot.retained_wal_bytes.filter(|_| seen),
             safe_wal_bytes: status.slot.safe_wal_bytes.filter(|_| seen),
@@ -216,6 +220,7 @@ impl Samples {
             interval_seconds: SAMPLE_EVERY.as_secs(),
             lag_bytes: pairs().map(|(_, after)| after.lag_bytes).collect(),
             published_per_second: pairs().map(rate).collect(),
+            waiting_events: pairs().map(|(_, after)| after.waiting_events).collect(),
         }
     }
 
@@ -344,19 +349,19 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_ten_minutes_are_kept_and_missing_samples_are_gaps() {
+    fn only_the_last_hour_is_kept_and_missing_samples_are_gaps() {
         let mut samples = Samples::default();
         let start = Instant::now();
-        for step in 0..500u32 {
+        for step in 0..900u32 {
             let mut status = status(0, 7, None);
-            if step == 499 {
+            if step == 899 {
                 status.postgres = ConnectionStatus::failed("gone");
             }
             samples.add(start + SAMPLE_EVERY * step, &status, HashMap::new());
         }
         let LagAndRateHistory { lag_bytes, .. } =
             samples.recent(HashMap::new(), &BTreeMap::new(), &BTreeSet::new()).history;
-        assert_eq!((lag_bytes.len(), lag_bytes[118], lag_bytes[119]), (120, Some(7), None));
+        assert_eq!((lag_bytes.len(), lag_bytes[718], lag_bytes[719]), (720, Some(7), None));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The latency of the last minute, computed from the buckets of a histogram. It adds no work for each row.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use prometheus::proto::MetricFamily;
 
@@ -30,12 +31,13 @@ impl LatencyCounts {
         counts
     }
 
-    /// Returns the upper bound, in seconds, of the bucket that contains the quantile. A quantile beyond the last bucket
-    /// is reported as that bucket's bound.
-    pub(super) fn quantile(&self, share: f64) -> Option<f64> {
+    /// Returns the upper bound, in seconds, of the bucket that contains the quantile. Beyond the last bucket, the bound
+    /// is the `worst` latency.
+    pub(super) fn quantile(&self, share: f64, worst: Duration) -> Option<f64> {
         let rank = (self.total as f64 * share).ceil() as u64;
-        let bucket = self.at_most.iter().position(|count| *count >= rank).unwrap_or(LATENCY_BUCKETS.len() - 1);
-        (self.total > 0).then(|| LATENCY_BUCKETS[bucket])
+        let bucket = self.at_most.iter().position(|count| *count >= rank);
+        let beyond_last = worst.as_secs_f64().ceil().max(LATENCY_BUCKETS[LATENCY_BUCKETS.len() - 1]);
+        (self.total > 0).then(|| bucket.map_or(beyond_last, |bucket| LATENCY_BUCKETS[bucket]))
     }
 }
 
@@ -63,8 +65,6 @@ impl RecentLatencies {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::status::{ProcessStatus, Telemetry};
 
@@ -83,6 +83,6 @@ mod tests {
         (0..SAMPLES_KEPT).for_each(|_| process.sample());
         assert_eq!(percentiles(), (None, None));
         relay.metrics.topic("slow").observe_end_to_end(Duration::from_secs(900), 1);
-        assert_eq!(percentiles(), (Some(300.0), Some(300.0)));
+        assert_eq!(percentiles(), (Some(900.0), Some(900.0)));
     }
 }

@@ -80,7 +80,7 @@ pub fn summaries(status: &Status) -> Vec<KeyFigure> {
     if status.state == State::Standby {
         return [lag, parked, headroom, connections].map(|summary| summary(status)).into();
     }
-    [lag, latency, published, in_flight, parked, headroom, connections].map(|summary| summary(status)).into()
+    [lag, latency, published, waiting, parked, headroom, connections].map(|summary| summary(status)).into()
 }
 
 fn normal(label: &'static str, value: String, detail: String) -> KeyFigure {
@@ -126,9 +126,9 @@ fn published(status: &Status) -> KeyFigure {
     normal("Published", or_unknown(rate.map(human_rate)), detail.unwrap_or_default())
 }
 
-fn in_flight(status: &Status) -> KeyFigure {
-    let detail = status.in_flight.bytes.map(|bytes| format!("messages, {}", human_bytes(bytes)));
-    normal("In flight", or_unknown(status.in_flight.messages.map(human_count)), detail.unwrap_or_default())
+fn waiting(status: &Status) -> KeyFigure {
+    let detail = if status.is_delayed() { "more events may be in the WAL" } else { "events in flight or parked" };
+    normal("Waiting", or_unknown(status.waiting_events().map(human_count)), detail.to_owned())
 }
 
 fn parked(status: &Status) -> KeyFigure {
@@ -253,6 +253,7 @@ mod tests {
             RecentActivity { latency_p50_seconds: Some(0.0025), latency_p99_seconds: Some(2.5), ..Default::default() };
         let status = Status { recent: Some(recent), ..Status::of(State::Streaming) };
         assert_eq!(answer(&status, "Latency"), ("< 2.5 ms".into(), "median; p99 < 2.5 s".into(), false));
+        assert_eq!([120.0, 300.0, 604.0].map(latency_bound), ["< 120 s", "< 5 min", "< 11 min"]);
     }
 
     #[test]

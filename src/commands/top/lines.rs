@@ -263,7 +263,12 @@ mod tests {
         status.parked.messages = Some(3);
         let lag_bytes = (0..120).map(|step| Some(step << 20)).collect();
         status.recent = Some(RecentActivity {
-            history: LagAndRateHistory { interval_seconds: 5, lag_bytes, published_per_second: vec![None, Some(0.0)] },
+            history: LagAndRateHistory {
+                interval_seconds: 5,
+                lag_bytes,
+                published_per_second: vec![None, Some(0.0)],
+                waiting_events: Vec::new(),
+            },
             topics: vec![TopicStatus { name: "outbox.event.order".into(), failed: 2, ..TopicStatus::default() }],
             events: vec![EventStatus { text: "stalled: why".into(), times: 7, ..EventStatus::default() }],
             ..RecentActivity::default()

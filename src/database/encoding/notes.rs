@@ -23,6 +23,8 @@ pub enum Note {
     Snapshots,
     /// The rows from before the slot, and whether an operator has given them up.
     FirstStart,
+    /// The latest periods in which Kafka acknowledged no record, from which `find` learns when records have arrived.
+    Silences,
 }
 
 impl Note {
@@ -38,6 +40,7 @@ impl Note {
             Note::Publication => "publication",
             Note::Snapshots => "snapshots",
             Note::FirstStart => "first_start",
+            Note::Silences => "silences",
         }
     }
 }

@@ -1,11 +1,12 @@
-//! Writes the leader's state to the checkpoint when it changes, for standbys and `doctor`.
+//! Writes the leader's state to the checkpoint when it changes, for standbys, `doctor` and `find`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::database::state::leader::{self, LeaderReport};
+use crate::database::state::notes::{self, Note};
 use crate::postgres::{Client, QueryError};
-use crate::status::{State, Telemetry};
+use crate::status::{Silence, State, Telemetry};
 
 /// Publishes the state of the leader in its checkpoint, and skips the write if nothing has changed.
 pub(crate) struct StatusWriter {
@@ -13,14 +14,33 @@ pub(crate) struct StatusWriter {
     holder: String,
     http: Option<SocketAddr>,
     written: Option<LeaderReport>,
+    written_silences: Vec<Silence>,
 }
 
 impl StatusWriter {
     pub(crate) fn new(telemetry: Arc<Telemetry>, holder: &str, http: Option<SocketAddr>) -> StatusWriter {
-        StatusWriter { telemetry, holder: holder.to_owned(), http, written: None }
+        StatusWriter { telemetry, holder: holder.to_owned(), http, written: None, written_silences: Vec::new() }
     }
 
     pub(super) async fn poll(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
+        self.write_silences(client, slot).await?;
+        self.write_state(client, slot).await
+    }
+
+    /// Keeps the periods that earlier relays have stored.
+    async fn write_silences(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
+        let own = self.telemetry.silences();
+        if own == self.written_silences {
+            return Ok(());
+        }
+        let mut all: Vec<Silence> = notes::read(client, slot, Note::Silences).await?.unwrap_or_default();
+        own.iter().for_each(|silence| silence.add_to(&mut all));
+        notes::write(client, slot, Note::Silences, &all).await?;
+        self.written_silences = own;
+        Ok(())
+    }
+
+    async fn write_state(&mut self, client: &Client, slot: &str) -> Result<(), QueryError> {
         let status = self.telemetry.status();
         let state = status.state;
         let report = LeaderReport {

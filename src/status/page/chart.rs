@@ -1,10 +1,10 @@
 //! Draws a line chart as SVG, with the newest value at the right edge and gaps for unknown values.
 
-use crate::units::{human_bytes, human_rate};
+use crate::units::{human_bytes, human_count, human_rate};
 
 /// The height in SVG units. The browser stretches the chart to fit.
 const HEIGHT: f64 = 40.0;
-const MINUTES: u64 = 10;
+const MINUTES: u64 = 60;
 
 /// What the values of a chart measure.
 #[derive(Clone, Copy)]
@@ -12,6 +12,7 @@ pub(super) enum Unit {
     Bytes,
     /// Messages per second.
     Rate,
+    Count,
 }
 
 impl Unit {
@@ -19,6 +20,7 @@ impl Unit {
         match self {
             Unit::Bytes => human_bytes(value as u64),
             Unit::Rate => human_rate(value),
+            Unit::Count => human_count(value as u64),
         }
     }
 
@@ -27,6 +29,7 @@ impl Unit {
     fn end_of_scale(self, peak: f64) -> f64 {
         match self {
             Unit::Bytes => peak.log2().ceil().max(20.0).exp2(),
+            Unit::Count => Unit::Rate.end_of_scale(peak.max(10.0)),
             Unit::Rate => {
                 let power = 10_f64.powf(peak.log10().floor().max(0.0));
                 [1.0, 2.0, 5.0].map(|step| step * power).into_iter().find(|end| *end >= peak).unwrap_or(10.0 * power)

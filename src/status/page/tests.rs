@@ -1,5 +1,5 @@
 use super::*;
-use crate::status::{ConnectionStatus, ShardStatus, State, TopicStatus};
+use crate::status::{ConnectionStatus, IncidentStatus, ShardStatus, State, TopicStatus};
 
 #[test]
 fn the_page_shows_the_state_reason_remedy_and_figures() {
@@ -36,6 +36,7 @@ fn markup_in_strings_is_escaped() {
     status.slot.name = Some(evil.into());
     (status.database, status.table) = (Some(evil.into()), Some(evil.into()));
     status.kafka = ConnectionStatus::failed(evil);
+    status.last_incident = Some(IncidentStatus { cause: evil.into(), command: evil.into(), ..Default::default() });
     let mut shard = ShardStatus::of(status.clone());
     shard.state = State::Lost;
     status.shards = vec![shard];

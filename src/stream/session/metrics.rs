@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use crate::config::Settings;
 use crate::kafka::{KafkaSink, Ticket, TopicIndex};
 use crate::message::router::Record;
-use crate::status::{Metrics, Telemetry, TopicMetrics, Trace, TraceExporter};
+use crate::status::{Metrics, SilenceWatch, Telemetry, TopicMetrics, Trace, TraceExporter};
 use crate::stream::publisher::{DeliveredRecord, PublishObserver};
 
 /// The number of buffered deliveries that triggers a flush. It keeps the buffer within the CPU cache.
@@ -17,7 +17,9 @@ const FLUSH_AT: usize = 512;
 /// Observes a session's publisher, and updates the metrics and exports spans for its rows.
 pub(crate) struct PublishMetricsRecorder<'a> {
     settings: &'a Settings,
+    telemetry: &'a Telemetry,
     pub(super) metrics: &'a Metrics,
+    silence: SilenceWatch,
     /// The metrics of each topic, indexed by [`TopicIndex`].
     topics: &'a mut Vec<TopicMetrics>,
     traces: Option<Arc<TraceExporter>>,
@@ -31,7 +33,16 @@ impl<'a> PublishMetricsRecorder<'a> {
     pub(crate) fn new(settings: &'a Settings, telemetry: &'a Telemetry, topics: &'a mut Vec<TopicMetrics>) -> Self {
         let metrics = &telemetry.metrics;
         let traces = telemetry.traces();
-        PublishMetricsRecorder { settings, metrics, topics, traces, spans: HashMap::new(), delivered: Vec::new() }
+        PublishMetricsRecorder {
+            settings,
+            telemetry,
+            metrics,
+            silence: SilenceWatch::new(),
+            topics,
+            traces,
+            spans: HashMap::new(),
+            delivered: Vec::new(),
+        }
     }
 
     /// Returns the metrics of a topic, which are looked up only on first use.
@@ -47,8 +58,13 @@ impl<'a> PublishMetricsRecorder<'a> {
             return;
         }
         let now = clock();
+        let mut longest = Duration::ZERO;
         for run in self.delivered.chunk_by(|a, b| a.publish_latency == b.publish_latency) {
             self.metrics.observe_publish(run[0].publish_latency, run.len() as u64);
+            longest = longest.max(run[0].publish_latency);
+        }
+        if let Some(silence) = self.silence.observe(now, longest) {
+            self.telemetry.kafka_was_silent(silence);
         }
         for run in self.delivered.chunk_by(|a, b| (a.topic, a.commit_time, a.age) == (b.topic, b.commit_time, b.age)) {
             let topic = &self.topics[run[0].topic.0 as usize];
