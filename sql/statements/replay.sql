@@ -82,3 +82,14 @@ SELECT EXISTS (SELECT FROM walpost.parked_messages WHERE slot_name = ANY ($1::te
 -- name: end_of_wal
 -- Every transaction that is visible now has its commit before this position.
 SELECT pg_current_wal_insert_lsn()::text
+
+-- name: topics
+-- Counts the rows with the ids $1 by their topics.
+SELECT topic, count(*) FROM (SELECT (row_topic)::text FROM outbox_messages WHERE has_listed_id) listed (topic)
+WHERE topic IS NOT NULL GROUP BY 1
+
+-- name: shown_rows
+-- Describes the rows with the ids $1, with the fields of `ShownRow`.
+SELECT json_build_object('id', row_id::text, 'key', left(row_key, 200), 'event_type', left(row_event_type, 200),
+                         'topic', (row_topic)::text)::text
+FROM outbox_messages WHERE has_listed_id ORDER BY ordering

@@ -83,6 +83,7 @@ pub enum Command {
     /// published only if it has read its record, so it also works after the row has been deleted. It changes nothing.
     ///
     /// It exits with code 1 if there is no event for a given value, or with code 75 if its search was also incomplete.
+    /// With --summary, every incomplete search ends with code 75.
     Find(find::FindArgs),
     /// Print the records of new rows without publishing them
     ///
@@ -209,7 +210,14 @@ impl ParsedArguments {
             TopLevelCommand::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
         let mut levels = std::iter::successors(Some(&matches), |level| Some(level.subcommand()?.1));
         let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
-        Ok(ParsedArguments { settings: SettingFlags::read(&matches), command, is_json })
+        let settings = SettingFlags::read(&matches);
+        let selects_rows = matches!(command, Command::Find(_) | Command::Replay(_) | Command::Prune(_));
+        if selects_rows && settings.values.contains_key("route.topic") {
+            let text = "--topic would set route.topic here, and select nothing. It selects events only if it follows \
+                        `find` or `replay`; to set route.topic, use WALPOST_TOPIC\n";
+            return Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, text));
+        }
+        Ok(ParsedArguments { settings, command, is_json })
     }
 
     /// Returns whether the command's output is written for a person, and is neither a file nor the content of a row.
@@ -238,7 +246,8 @@ impl ParsedArguments {
     /// [`ParsedArguments::command`], but lists the global settings only on the main page.
     fn parser() -> clap::Command {
         fn with_hidden_settings(command: clap::Command) -> clap::Command {
-            let command = command.args(SettingFlags::arguments().map(|argument| argument.hide(true)));
+            let settings = SettingFlags::arguments_for(&command);
+            let command = command.args(settings.into_iter().map(|argument| argument.hide(true)));
             let ending = help::after_options(&command, help::SEE_MAIN_HELP);
             command.arg(help::flag(ArgAction::Help)).after_help(ending).mut_subcommands(with_hidden_settings)
         }

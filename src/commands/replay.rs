@@ -12,19 +12,21 @@ use serde_json::json;
 use crate::commands::Console;
 use crate::commands::console::warn;
 use crate::commands::relay_settings::{self, NO_EVIDENCE};
-use crate::commands::selection::{OPTIONS, SelectionArgs, show_period};
+use crate::commands::selection::{FilterArgs, OPTIONS, SelectionArgs, show_period};
 use crate::config::Settings;
 use crate::database::encoding::Schema;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::outbox;
-use crate::features::replay::SkippedRowCounts;
+use crate::features::replay::{Preview, SkippedRowCounts};
 use crate::features::republish::table_publisher::RowCounts;
 use crate::features::shards::copies;
 use crate::message::router::check_topic_name;
+use crate::postgres::SqlSession;
 use crate::shutdown::Shutdown;
 use crate::units::counted;
 use crate::{connect, printable};
 
+mod preview;
 mod publishing;
 mod records;
 mod relays;
@@ -46,8 +48,11 @@ const APPLICATION_NAME: &str = "walpost replay";
 pub struct ReplayArgs {
     #[command(flatten)]
     pub selection: SelectionArgs,
+    #[command(flatten)]
+    pub filter: FilterArgs,
     /// Select every row
     #[arg(long, conflicts_with_all = ["since", "until", "older_than", "ids", "aggregate_type", "keys", "message_ids"])]
+    #[arg(conflicts_with_all = ["event_type", "topic", "condition"])]
     pub all: bool,
     /// Publish only the selected rows, and send them all to this topic
     #[arg(long, value_name = "TOPIC")]
@@ -74,7 +79,7 @@ pub struct ReplayArgs {
 
 impl ReplayArgs {
     pub async fn run(&self, settings: &Settings, console: &mut Console<'_>) -> Fallible {
-        if self.selection.is_empty() && !self.all {
+        if self.selection.is_empty() && self.filter.is_empty() && !self.all {
             let remedy = format!("use {OPTIONS}, or --all");
             return Err(Failure::new(FailureKind::Usage, "no rows are selected", remedy));
         }
@@ -119,13 +124,16 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     }
     if let Some(refusal) = refusal {
         if args.dry_run {
-            preview(args, &chosen, true, out)?;
+            ask(&session, args, &chosen, true, out).await?;
         }
         return chosen.finish(Some(refusal.context("the replay is refused, and nothing was published")));
     }
     let needs_preview = args.dry_run || !args.yes;
-    if needs_preview && !preview(args, &chosen, false, out)? {
+    if needs_preview && !ask(&session, args, &chosen, false, out).await? {
         return chosen.finish(None);
+    }
+    if !needs_preview && chosen.count() > 0 {
+        preview::note_known_ids(out)?;
     }
     if chosen.count() == 0 {
         warn("the table has no row to replay for this selection; `walpost find` shows what is in Kafka");
@@ -136,12 +144,23 @@ async fn run(settings: &Settings, args: &ReplayArgs, out: &mut Console<'_>) -> F
     chosen.finish(outcome.failure())
 }
 
-/// Prints the numbers of rows, and returns whether the user has agreed to publish them.
-fn preview(args: &ReplayArgs, chosen: &ChosenRows, is_refused: bool, out: &mut Console<'_>) -> Fallible<bool> {
+/// Prints the preview, and returns whether the user has agreed to publish them.
+async fn ask(
+    session: &SqlSession,
+    args: &ReplayArgs,
+    chosen: &ChosenRows,
+    is_refused: bool,
+    out: &mut Console<'_>,
+) -> Fallible<bool> {
     let is_done = args.dry_run || chosen.count() == 0;
+    // A replay that is refused sends no rows, and skips none.
+    let shown =
+        if is_refused { Preview::default() } else { preview::read(session, chosen, args.to.as_deref()).await? };
     if is_done && args.json {
         let rows = if is_refused { 0 } else { chosen.count() };
-        writeln!(out, "{:#}", json!({ "published": 0, "would_publish": rows, "left_out": chosen.left_out() }))?;
+        let mut report = json!({ "published": 0, "would_publish": rows, "left_out": chosen.left_out() });
+        (report["topics"], report["first_rows"]) = (json!(shown.topics), json!(shown.first_rows));
+        writeln!(out, "{report:#}")?;
         return Ok(false);
     }
     let with = if args.to.is_none() { ", including all later rows with the same keys" } else { "" };
@@ -152,9 +171,12 @@ fn preview(args: &ReplayArgs, chosen: &ChosenRows, is_refused: bool, out: &mut C
                 writeln!(out, "{} of {}{with}", counted(count, "row"), printable::line(&outbox.table.sql()))?;
             }
         }
-        // A replay that is refused skips no rows.
         if !is_refused {
             print_left_out(chosen.left_out(), &RowCounts::default(), 0, out)?;
+        }
+        preview::print(&shown, out)?;
+        if !shown.first_rows.is_empty() {
+            preview::note_known_ids(out)?;
         }
         if is_done { Ok(()) } else { out.confirm("yes", "publish them again") }
     })?;

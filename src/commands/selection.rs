@@ -18,13 +18,16 @@ use crate::message::outbox::Mapping;
 use crate::names::shell_word;
 use crate::postgres::Client;
 
+mod filter;
 mod missing;
 mod time;
 
+pub(super) use filter::FilterArgs;
 pub(super) use missing::Missing;
 
 /// The options, for use in a remedy.
-pub(super) const OPTIONS: &str = "--key, --message-id, --id, --type, --since or --until";
+pub(super) const OPTIONS: &str =
+    "--key, --message-id, --id, --type, --event-type, --topic, --where, --since or --until";
 
 /// The options that select rows. A row must meet all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -78,7 +81,7 @@ impl SelectionArgs {
         if since.as_ref().zip(until.as_ref()).is_some_and(|(since, until)| since.ms > until.ms) {
             return Err(Failure::new(FailureKind::Usage, "--since is not before --until", "exchange the two values"));
         }
-        Ok(RowCriteria { since, until, ids, aggregate_type, event_type: None, keys, message_ids })
+        Ok(RowCriteria { since, until, ids, aggregate_type, keys, message_ids, ..RowCriteria::default() })
     }
 
     /// Returns the table that `--in-table` names, or else `all`.
@@ -133,16 +136,29 @@ pub(super) async fn plan_scan(
     criteria: &RowCriteria,
     condition: &str,
 ) -> Fallible<ScanKind> {
-    let scan = ScanKind::of(client, table, condition).await?;
+    let (scan, warning) = assess_scan(client, table, mapping, criteria, condition).await?;
+    warning.iter().for_each(|warning| warn(warning));
+    Ok(scan)
+}
+
+/// Does the same, but returns the warning.
+pub(super) async fn assess_scan(
+    client: &Client,
+    table: &TableFacts,
+    mapping: &Mapping,
+    criteria: &RowCriteria,
+    condition: &str,
+) -> Fallible<(ScanKind, Option<String>)> {
+    let (scan, mut warning) = (ScanKind::of(client, table, condition).await?, None);
     if scan == ScanKind::WholeTable {
         let selects_every_row = condition == RowCriteria::default().sql(table, mapping, Readings::Either)?;
         if !selects_every_row {
-            warn(&scans::whole_table_warning(client, table, mapping, criteria).await?);
+            warning = Some(scans::whole_table_warning(client, table, mapping, criteria).await?);
         }
         // This ends the scan if the command is interrupted. Servers on some systems reject it.
         let _ = client.batch_execute("SET client_connection_check_interval = '1s'").await;
     }
-    Ok(scan)
+    Ok((scan, warning))
 }
 
 /// Prints the warning about a creation time without a zone, once for each command.

@@ -23,11 +23,13 @@ use crate::sql::fill;
 
 mod key_ends;
 pub(crate) mod not_due;
+mod preview;
 mod rows;
 mod summary;
 pub(crate) mod undelivered;
 
 pub use key_ends::KeyEnds;
+pub use preview::{Preview, ShownRow};
 pub use rows::{Pages, RowsToReplay, SelectedRow};
 pub use summary::{Doubt, KeyList, SkippedRowCounts, Summary};
 

@@ -6,10 +6,12 @@
 //! ```
 
 use std::error::Error;
+use std::pin::pin;
 use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures_util::TryStreamExt as _;
 use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
@@ -193,6 +195,22 @@ impl<'c> ErrorLabelingClient<'c, '_> {
         let rows = self.all(sql, params).await?;
         transaction.roll_back().await.map_err(|source| self.failed(source))?;
         Ok(rows)
+    }
+
+    /// Like [`ErrorLabelingClient::all_with`], but passes each row to `visit` as it arrives, and keeps none.
+    pub(crate) async fn each_with<T: FromRow>(
+        self,
+        settings: &str,
+        sql: &str,
+        params: Params<'_>,
+        mut visit: impl FnMut(T),
+    ) -> Result<(), QueryError> {
+        let transaction = self.begin(&format!("SET TRANSACTION READ ONLY; {settings}")).await?;
+        let mut rows = pin!(self.client.query_typed_raw(sql, typed(params)).await.map_err(|it| self.failed(it))?);
+        while let Some(row) = rows.try_next().await.map_err(|source| self.failed(source))? {
+            visit(T::from_row(&row).map_err(|source| self.unreadable(source))?);
+        }
+        transaction.roll_back().await.map_err(|source| self.failed(source))
     }
 
     /// Returns the number of changed rows.

@@ -38,11 +38,17 @@ pub struct SettingFlags {
 impl SettingFlags {
     /// Adds the flags to one level of the command line.
     pub(super) fn add_to(command: clap::Command) -> clap::Command {
-        command.next_help_heading("Global settings (before or after the command)").args(SettingFlags::arguments())
+        let arguments = SettingFlags::arguments_for(&command);
+        command.next_help_heading("Global settings (before or after the command)").args(arguments)
     }
 
-    /// Returns clap's description of each flag.
-    pub(super) fn arguments() -> impl Iterator<Item = Arg> {
+    /// Returns the flags whose names the command does not use for options of its own.
+    pub(super) fn arguments_for(command: &clap::Command) -> Vec<Arg> {
+        let is_free = |flag: &Arg| command.get_arguments().all(|own| own.get_long() != flag.get_long());
+        SettingFlags::arguments().filter(is_free).collect()
+    }
+
+    fn arguments() -> impl Iterator<Item = Arg> {
         let settings = FLAGS.map(|(key, value_name)| {
             let setting = settings::find(key).expect("every flag belongs to a setting");
             let argument = Arg::new(key).long(setting.flag).value_name(value_name).value_parser(secret);
@@ -64,9 +70,9 @@ impl SettingFlags {
     pub(super) fn read(matches: &ArgMatches) -> SettingFlags {
         let mut flags = SettingFlags::default();
         for level in std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1)) {
-            flags
-                .values
-                .extend(FLAGS.iter().filter_map(|(key, _)| Some((*key, level.get_one::<Secret>(key)?.clone()))));
+            flags.values.extend(
+                FLAGS.iter().filter_map(|(key, _)| Some((*key, level.try_get_one::<Secret>(key).ok()??.clone()))),
+            );
             flags.kafka.extend(level.get_many("kafka").into_iter().flatten().cloned());
             flags.config = level.get_one("config").cloned().or(flags.config);
         }

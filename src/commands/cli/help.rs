@@ -16,7 +16,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
 ];
 
 /// The examples in the help of the commands, without the name of the program.
-pub(super) const EXAMPLES: [&str; 25] = [
+pub(super) const EXAMPLES: [&str; 27] = [
     "setup --create-table --grants relay",
     "setup --print --without-slot",
     "doctor --config /etc/walpost/walpost.toml",
@@ -29,6 +29,8 @@ pub(super) const EXAMPLES: [&str; 25] = [
     "top --http 127.0.0.1:9465",
     "find --key 4711 --since 2h",
     "find --id 1042 --json",
+    "find --key 4711 --group warehouse --payload",
+    "find --since 2h --summary",
     "tail --compare --records --seconds 60",
     "phantoms --json",
     "bench",

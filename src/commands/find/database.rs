@@ -4,43 +4,32 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::EVENTS_MAX;
 use super::event::{Event, Fate, RelayFacts};
-use super::records::Content;
-use crate::commands::console::warn;
-use crate::commands::selection::{Missing, SelectionArgs, ZoneWarning, plan_scan};
-use crate::config::{AfterPublish, Outbox, Settings, Table, TableState};
+use super::reader::NoKafka;
+use super::summary::Ledger;
+use super::{EVENTS_MAX, FindArgs};
+use crate::commands::selection::{FilterArgs, Missing};
+use crate::config::{Outbox, Settings};
+use crate::database::catalog;
 use crate::database::catalog::history::ResumeVerdict;
-use crate::database::catalog::{self, InspectedTable, TableFacts, columns};
-use crate::database::rows::creation_time::{self, Readings, created_at};
 use crate::database::rows::criteria::{CriteriaError, RowCriteria, RowIds};
-use crate::database::rows::scans::{self, ScanKind};
-use crate::database::rows::table_router::TableRouter;
 use crate::database::slot_admin::{inspect, refuse};
 use crate::database::state::leader;
 use crate::database::state::notes::{self, Note};
 use crate::database::state::topics;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::Fallible;
-use crate::features::evidence::find::{self, TableRowFacts};
-use crate::features::evidence::outbox;
-use crate::features::evidence::pruned_rows::PrunedRows;
 use crate::features::shards;
-use crate::message::outbox::{Field, Mapping};
-use crate::message::router::{Router, TableReadingCommand};
 use crate::parking::overview::ROUTE;
-use crate::pgoutput::Row;
-use crate::pgoutput::oid::TIMESTAMPTZ;
 use crate::postgres::query::{self, Json, Params};
 use crate::postgres::{QueryError, SqlSession};
-use crate::status::LeaderStatus;
-
-/// How much earlier than its row a record may appear to be, because clocks differ, and if the time has no zone.
-const CLOCK_ERROR_MS: (i64, i64) = (60_000, 15 * 3_600_000);
+use crate::status::{LeaderStatus, Silence};
 
 /// Everything that the command has found so far.
 pub(super) struct Findings {
     pub criteria: RowCriteria,
+    /// The part of the filter that applies to the rows.
+    pub filter: FilterArgs,
     pub events: Vec<Event>,
     /// The reasons why there may be more events.
     pub doubts: BTreeSet<String>,
@@ -54,7 +43,14 @@ pub(super) struct Findings {
     pub key_selects_partition: bool,
     /// Whether a record's message id is the id of its row.
     pub id_is_message_id: bool,
-    zone_warning: ZoneWarning,
+    /// Whether every record has the time at which it was sent.
+    pub has_send_times: bool,
+    /// Whether the selection can include events without a row. Only a summary determines this.
+    pub may_lack_rows: bool,
+    /// Whether a table has any row at all. Only a summary determines this.
+    pub has_rows: bool,
+    /// Says how a creation time without a zone was read, which may explain an empty result.
+    pub zone_hint: Option<String>,
 }
 
 /// What identifies a wanted event whose row was deleted.
@@ -64,17 +60,29 @@ pub(super) enum Wanted {
     MessageId(String),
 }
 
+/// With a `ledger`, the rows are noted there instead of becoming events.
 pub(super) async fn read(
     session: &SqlSession,
     outbox: &Outbox,
-    selection: &SelectionArgs,
+    args: &FindArgs,
     criteria: RowCriteria,
+    mut ledger: Option<&mut Ledger>,
 ) -> Fallible<Findings> {
+    let (selection, mut filter) = (&args.selection, args.filter.clone());
+    // A key or a message id also finds deleted rows. The event type is then compared afterwards.
+    let names_events = !criteria.keys.is_empty() || !criteria.message_ids.is_empty();
+    if names_events && ledger.is_none() {
+        filter.event_type = None;
+    }
     let relay = relay_facts(session, outbox).await?;
     let mut found = Findings {
-        missing: Missing::all_of(&criteria),
+        missing: Missing::all_of(&criteria).with(&filter),
         criteria,
-        zone_warning: ZoneWarning::default(),
+        filter,
+        has_send_times: true,
+        may_lack_rows: outbox.messages.prefix.is_some() && selection.in_table.is_none(),
+        has_rows: false,
+        zone_hint: None,
         events: Vec::new(),
         doubts: BTreeSet::new(),
         relay,
@@ -90,9 +98,7 @@ pub(super) async fn read(
     let tables = selection.tables(outbox, outbox.existing_tables())?;
     let mut scheduled = Vec::new();
     for table in &catalog::inspect_tables(session, session.server_version(), tables).await? {
-        // The outbox is read second, so that a row is not missed if it is released in between.
-        scheduled.extend(found.scheduled_events(session, table).await?);
-        let Err(error) = found.add_rows(session, table).await else { continue };
+        let Err(error) = found.add_table(session, table, &mut scheduled, ledger.as_deref_mut()).await else { continue };
         // A privilege is missing, or a time limit was reached.
         let is_limit = matches!(error.cause().and_then(QueryError::sqlstate), Some("42501" | "57014" | "55P03"));
         if !is_limit && error.cause::<CriteriaError>().is_none() && !outbox.kind().separates_tables() {
@@ -100,7 +106,15 @@ pub(super) async fn read(
         }
         found.doubts.insert(format!("{} was not searched: {error}", table.facts.sql()));
     }
-    if let Err(error) = found.add_messages(session, outbox).await {
+    let messages = match ledger {
+        Some(ledger) => {
+            // The application may delete its rows itself.
+            found.may_lack_rows |= !found.has_rows;
+            found.count_parked(session, outbox, args, ledger).await
+        }
+        None => found.add_messages(session, outbox).await,
+    };
+    if let Err(error) = messages {
         found.doubts.insert(error.text());
     }
     found.events.extend(scheduled);
@@ -110,7 +124,14 @@ pub(super) async fn read(
 async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFacts> {
     let waiting = Diagnosis::new("the relay has not published the row yet", "wait, or see `walpost status`");
     let used = topics::read(session, outbox.postgres.outbox_name()).await?;
-    let mut relay = RelayFacts { waiting, stopped_ms: Some(0), kafka_cluster_id: None, topics: BTreeSet::new(), used };
+    let mut relay = RelayFacts {
+        waiting,
+        stopped_ms: Some(0),
+        kafka_cluster_id: None,
+        topics: BTreeSet::new(),
+        used,
+        silences: Vec::new(),
+    };
     for shard in &shards::of(session, outbox).await? {
         let database = inspect(session, shard).await?;
         database.require_table(outbox)?;
@@ -141,6 +162,8 @@ async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFac
             for note in [Note::Topics, Note::UsedTopics] {
                 relay.topics.extend(notes::read::<Vec<String>>(session, slot, note).await?.unwrap_or_default());
             }
+            let silences: Option<Vec<Silence>> = notes::read(session, slot, Note::Silences).await?;
+            relay.silences.extend(silences.unwrap_or_default());
         }
         relay.kafka_cluster_id = database.checkpoint.and_then(|it| it.kafka_cluster_id);
     }
@@ -148,73 +171,6 @@ async fn relay_facts(session: &SqlSession, outbox: &Outbox) -> Fallible<RelayFac
 }
 
 impl Findings {
-    /// Returns the SQL condition for the wanted rows. The period does not exclude a row without a creation time.
-    pub(super) fn condition(&self, facts: &TableFacts, mapping: &Mapping) -> Result<String, CriteriaError> {
-        let mut condition = self.criteria.values_sql(facts, mapping)?;
-        if self.criteria.has_period() && created_at(facts, mapping).is_some() {
-            let is_within = self.criteria.period_sql(facts, mapping, Readings::Either)?;
-            let time = mapping.sql(Field::CreatedAt).unwrap_or_default();
-            condition += &format!(" AND ({is_within} OR {time} IS NULL)");
-        }
-        Ok(condition)
-    }
-
-    async fn add_rows(&mut self, session: &SqlSession, inspected: &InspectedTable) -> Fallible {
-        let InspectedTable { table, facts, .. } = inspected;
-        let (name, mapping) = (facts.sql(), columns::mapping(table, facts)?);
-        self.templates.extend(Router::of_table(table)?.topic_templates(&facts.relation(), &mapping));
-        self.rows_name_topics |= mapping
-            .column(Field::Topic)
-            .and_then(|index| facts.columns.get(index))
-            .is_some_and(|column| column.not_null);
-        self.key_selects_partition &= table.own.connect.key.is_none() && mapping.found(Field::Partition).is_none();
-        self.id_is_message_id |=
-            mapping.found(Field::MessageId).is_none() || mapping.column(Field::MessageId) == mapping.column(Field::Id);
-        self.id_is_message_id |= mapping.found(Field::Id).is_none();
-        let condition = self.condition(facts, &mapping)?;
-        let narrower = scans::near_message_ids(session, (facts, &mapping), &self.criteria, &condition).await?;
-        let condition = narrower.unwrap_or(condition);
-        if self.criteria.has_period() && created_at(facts, &mapping).is_some() {
-            self.zone_warning.check(session, facts, &mapping, Readings::Either).await?;
-        } else if self.criteria.has_period() {
-            let why = creation_time::wrong_type(facts, &mapping).map(|problem| problem.reason);
-            let why = why.as_deref().unwrap_or("they have no creation time");
-            warn(&format!("the period does not apply to the rows of {name}, because {why}"));
-        }
-        if self.criteria.since.is_some()
-            && self.wanted().is_empty()
-            && let Some(pruned) = PrunedRows::read(session, table, facts, &mapping).await?
-            && pruned.cuts_period(&self.criteria)
-        {
-            self.doubts.insert(format!("{pruned}; only --key or --message-id finds their records"));
-        }
-        let scan = plan_scan(session, facts, &mapping, &self.criteria, &condition).await?;
-        // Most of many tables have no such row. With EXISTS, Postgres would expect an early match and use no index.
-        let has_none = format!("SELECT count(*) = 0 FROM {name} WHERE {condition}");
-        if scan == ScanKind::Cheap && query::read(session, &name).one::<bool>(&has_none, &[]).await? {
-            return Ok(());
-        }
-        let outbox = outbox::find(session, table).await?;
-        let has_zone = mapping
-            .column(Field::CreatedAt)
-            .and_then(|index| facts.columns.get(index))
-            .is_some_and(|it| it.value_type_oid == TIMESTAMPTZ);
-        let rows =
-            find::rows(session, session.server_version(), &outbox, &condition, scan, EVENTS_MAX as i64 + 1).await?;
-        if !rows.is_empty() {
-            self.missing.note_rows(session, (facts, &mapping), &self.criteria, &condition, scan).await?;
-        }
-        for (row, known) in rows {
-            let error = if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
-            let not_before_ms = known.created_ms.filter(|_| table.own.connect.timestamp.is_none()).map(|ms| ms - error);
-            let past = 0..jiff::Timestamp::now().as_millisecond();
-            let not_before_ms = not_before_ms.filter(|ms| past.contains(ms)).unwrap_or(0);
-            let event = Event { table: Some(name.clone()), not_before_ms, ..describe(table, &row, known)? };
-            self.events.push(self.with_due_time(event));
-        }
-        Ok(())
-    }
-
     /// Adds what `walpost.parked_messages` and `walpost.unsent_messages` say.
     async fn add_messages(&mut self, session: &SqlSession, outbox: &Outbox) -> Result<(), QueryError> {
         let id_of =
@@ -258,10 +214,11 @@ impl Findings {
                 }
             };
             let is_wanted = wanted_ids.contains(&message_id) || key.as_deref().is_some_and(|key| keys.contains(&key));
+            let is_in_topic = self.filter.topic.is_none() || self.filter.topic == topic;
             let (stated, parked_id, key) = (Some((Fate::Parked, why)), Some(id), key.map(Bytes::from));
             if let Some(event) = self.events.iter_mut().find(|it| it.parked_id.is_none() && id_of(it) == message_id) {
                 (event.stated, event.parked_id) = (stated, parked_id);
-            } else if is_wanted && self.criteria.period().contains(&time_ms) {
+            } else if is_wanted && is_in_topic && self.criteria.period().contains(&time_ms) {
                 self.events.push(Event {
                     message_id: Some(message_id.into()),
                     key,
@@ -289,15 +246,44 @@ impl Findings {
 
     /// Returns nothing if the criteria can be checked only on a row.
     pub(super) fn wanted(&self) -> Vec<Wanted> {
-        let RowCriteria { ids, aggregate_type: None, keys, message_ids, .. } = &self.criteria else {
+        let RowCriteria { ids, keys, message_ids, .. } = &self.criteria;
+        if self.needs_row() {
             return Vec::new();
-        };
+        }
         match (ids, &keys[..], &message_ids[..]) {
             (None, keys, []) => keys.iter().cloned().map(Wanted::Key).collect(),
             (None, [], ids) => ids.iter().cloned().map(Wanted::MessageId).collect(),
             (Some(RowIds::One(id)), [], []) if self.id_is_message_id => vec![Wanted::MessageId(id.clone())],
             _ => Vec::new(),
         }
+    }
+
+    /// `has_ids` says whether the records have the header with the message id.
+    pub(super) fn finds_deleted_rows(&self, has_ids: bool) -> bool {
+        self.wanted().iter().any(|wanted| has_ids || matches!(wanted, Wanted::Key(_)))
+    }
+
+    /// Decides the fates by what Postgres knows.
+    pub(super) fn do_without_kafka(&mut self, why: &NoKafka) {
+        for event in &mut self.events {
+            let (fate, Diagnosis { reason, remedy }) = event.fate(&self.relay);
+            if fate == Fate::Pending && matches!(why, NoKafka::Unavailable(_)) {
+                let reason = format!("{reason}; Kafka did not respond, so only Postgres was asked");
+                event.stated = Some((fate, Diagnosis::new(reason, remedy)));
+            }
+            event.doubt = Some(why.diagnosis().clone());
+        }
+        self.doubts.insert(why.diagnosis().to_string());
+    }
+
+    fn needs_row(&self) -> bool {
+        self.criteria.aggregate_type.is_some() || self.filter.condition.is_some()
+    }
+
+    /// Returns whether the selection names no events, and a record alone shows whether it is selected.
+    pub(super) fn selects_only_by_record(&self) -> bool {
+        let RowCriteria { ids, keys, message_ids, .. } = &self.criteria;
+        !self.needs_row() && ids.is_none() && keys.is_empty() && message_ids.is_empty()
     }
 
     /// Removes from the missing values those that were found outside of the tables.
@@ -334,33 +320,4 @@ async fn unsent(session: &SqlSession, settings: &Settings, message_id: &str) -> 
         let stated = Some((fate, Diagnosis::new(reason, "insert a corrected row if the event is still needed")));
         Event { message_id: Some(message_id.to_owned().into()), time_ms, stated, ..Event::default() }
     }))
-}
-
-/// Describes the record that the relay's settings give a row.
-fn describe(table: &Table, row: &Row, known: TableRowFacts) -> Fallible<Event> {
-    let mut router = TableRouter::of_stream(table, &row.relation)?;
-    let mut event = Event {
-        time_ms: known.created_ms,
-        lacks_mark: table.own.after_publish == AfterPublish::Mark && known.is_confirmed && !known.is_marked,
-        ..Event::of_row(row, &mut router)
-    };
-    let skipped =
-        |reason| Some((Fate::Skipped, Diagnosis::new(reason, "no action is needed if that setting is intended")));
-    match router.record(row, TableReadingCommand::Replay) {
-        Ok(Some(record)) => {
-            event.content = Some(Content::of_row(&record, table));
-            event.partition_hash = Some(record.partition_hash);
-        }
-        Ok(None) => event.stated = skipped("the payload is NULL, and on_null_payload is \"skip\""),
-        // The relay parks or skips the row when it reads it.
-        Err(_) => {}
-    }
-    if known.is_marked && table.skip_marked_rows && table.own.after_publish != AfterPublish::Mark {
-        event.stated = skipped("the row is marked as published, and skip_marked_rows is on");
-    }
-    if table.listed.state != TableState::Served {
-        event.stated =
-            Some((Fate::Pending, Diagnosis::new("its table has not joined the publication", "see `walpost doctor`")));
-    }
-    Ok(Event { row: Some(known), ..event })
 }

@@ -3,22 +3,21 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use serde::Serialize;
 
+use super::groups::GroupReport;
 use super::records::Content;
 use crate::database::rows::table_router::TableRouter;
 use crate::database::state::topics::UsedTopics;
 use crate::diagnosis::Diagnosis;
 use crate::features::evidence::find::TableRowFacts;
-use crate::message::outbox::QuotedBytes;
 use crate::names::shell_word;
 use crate::pgoutput::Row;
+use crate::status::Silence;
 
 pub(super) const ASK_CONSUMERS: &str = "ask the topic's consumers whether they have received the message id";
 
-/// The names that `--json` prints.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
+/// What has become of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
     Published,
     Pending,
@@ -35,12 +34,48 @@ pub(super) enum Fate {
     Unknown,
 }
 
+impl Fate {
+    pub(super) const ALL: [Fate; 11] = {
+        use Fate::*;
+        [Published, Pending, Scheduled, Parked, BeforeSlot, Filtered, Skipped, DeadLetter, Discarded, Missing, Unknown]
+    };
+
+    /// Returns the name that `--json` prints.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Fate::Published => "published",
+            Fate::Pending => "pending",
+            Fate::Scheduled => "scheduled",
+            Fate::Parked => "parked",
+            Fate::BeforeSlot => "before_slot",
+            Fate::Filtered => "filtered",
+            Fate::Skipped => "skipped",
+            Fate::DeadLetter => "dead_letter",
+            Fate::Discarded => "discarded",
+            Fate::Missing => "missing",
+            Fate::Unknown => "unknown",
+        }
+    }
+}
+
 /// A record that was read from Kafka.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
     pub partition: i32,
     pub offset: i64,
     pub time_ms: Option<i64>,
+}
+
+/// The value of a record, which is `None` in a tombstone.
+#[derive(Clone, Debug)]
+pub(super) struct RecordValue(pub Option<Vec<u8>>);
+
+/// A record with the message id of an event, but with another content.
+#[derive(Debug)]
+pub(super) struct OtherRecord {
+    pub topic: String,
+    pub place: Place,
+    pub value: Option<RecordValue>,
 }
 
 /// An event, as far as its row, its parked message and its records describe it.
@@ -65,6 +100,12 @@ pub(super) struct Event {
     /// The earliest timestamp that the record can have.
     pub not_before_ms: i64,
     pub places: Vec<Place>,
+    /// The value of the first record, for `--payload`.
+    pub value: Option<RecordValue>,
+    /// Whether the first record of a row is a replay.
+    pub is_replay: bool,
+    pub other_records: Vec<OtherRecord>,
+    pub groups: Vec<GroupReport>,
     pub parked_id: Option<i64>,
     /// The due time of a row in the scheduled table.
     pub scheduled_for: Option<String>,
@@ -88,27 +129,7 @@ pub(super) struct RelayFacts {
     pub topics: BTreeSet<String>,
     /// The numbers of partitions over which their keys were hashed.
     pub used: UsedTopics,
-}
-
-/// One line of `--json`.
-#[derive(Serialize)]
-pub(super) struct EventReport {
-    fate: Fate,
-    time: Option<String>,
-    table: Option<String>,
-    id: Option<String>,
-    message_id: Option<String>,
-    key: Option<String>,
-    event_type: Option<String>,
-    topic: Option<String>,
-    partition: Option<i32>,
-    offset: Option<i64>,
-    published_at: Option<String>,
-    scheduled_for: Option<String>,
-    duplicates: usize,
-    parked_id: Option<i64>,
-    reason: Option<String>,
-    remedy: Option<String>,
+    pub silences: Vec<Silence>,
 }
 
 impl Event {
@@ -127,6 +148,10 @@ impl Event {
         }
     }
 
+    pub(super) fn first_place(&self) -> Option<Place> {
+        self.places.iter().copied().min_by_key(|place| (place.time_ms, place.offset))
+    }
+
     pub(super) fn is_confirmed(&self) -> bool {
         self.row.as_ref().is_some_and(|row| row.is_confirmed)
     }
@@ -141,23 +166,29 @@ impl Event {
 
     /// Returns a doubt unless the oldest record of a topic shows that the topic existed when the row was streamed.
     pub(super) fn predates(&self, topic: &str, oldest_ms: Option<i64>) -> Option<Diagnosis> {
-        let existed = oldest_ms.zip(self.time_ms).is_some_and(|(oldest, created)| oldest <= created);
         let was_streamed = self.row.as_ref().is_some_and(|row| !row.is_before_interval);
         let reason = format!("the topic {topic} has no record from before the row, so it may have been recreated");
-        (was_streamed && !existed).then(|| Diagnosis::new(reason, ASK_CONSUMERS))
+        (was_streamed && topic_may_be_newer(oldest_ms, self.time_ms)).then(|| Diagnosis::new(reason, ASK_CONSUMERS))
     }
 
-    fn fate(&self, relay: &RelayFacts) -> (Fate, Diagnosis) {
+    pub(super) fn fate(&self, relay: &RelayFacts) -> (Fate, Diagnosis) {
         if self.may_be_foreign {
             let reason = "this record has no row, and another relay or service may have written it";
             return (Fate::Unknown, Diagnosis::new(reason, "check which producers write to the topic"));
         }
-        let id = shell_word(&String::from_utf8_lossy(self.message_id.as_deref().unwrap_or_default()));
-        let table = shell_word(self.table.as_deref().unwrap_or_default());
-        let replay = format!("run `walpost replay --in-table {table} --message-id {id}`");
+        let id = || shell_word(&String::from_utf8_lossy(self.message_id.as_deref().unwrap_or_default()));
+        let table = || shell_word(self.table.as_deref().unwrap_or_default());
+        let replay = || format!("run `walpost replay --in-table {} --message-id {}`", table(), id());
+        if !self.places.is_empty() && !self.other_records.is_empty() {
+            let reason = "its records differ, and a consumer that discards duplicates keeps only the first one";
+            return (
+                Fate::Published,
+                Diagnosis::new(reason, "to correct an event, insert a new one with a new message id"),
+            );
+        }
         if !self.places.is_empty() && self.lacks_mark {
             let reason = "the row is not marked as published. Clearing a mark does not send the row again";
-            return (Fate::Published, Diagnosis::new(reason, format!("to send it again, {replay}")));
+            return (Fate::Published, Diagnosis::new(reason, format!("to send it again, {}", replay())));
         }
         if !self.places.is_empty() {
             return (Fate::Published, Diagnosis::new("", ""));
@@ -166,71 +197,53 @@ impl Event {
             return stated.clone();
         }
         let row = self.row.clone().unwrap_or_default();
-        let if_lacking = &*format!("if the consumers have not received the event, {replay}");
+        let if_lacking = || format!("if the consumers have not received the event, {}", replay());
         let is_unread = !row.is_confirmed && relay.stopped_ms.is_some_and(|stopped| self.not_before_ms > stopped);
         let (fate, reason, remedy) = match (&self.similar_record, &self.doubt) {
-            (Some(record), _) => (Fate::Unknown, record.as_str(), "compare that record with the row"),
-            _ if !row.is_passed => (Fate::Filtered, "the publication excludes the row", "check route.row_filter"),
+            (Some(record), _) => (Fate::Unknown, record.as_str(), "compare that record with the row".into()),
+            _ if !row.is_passed => {
+                (Fate::Filtered, "the publication excludes the row", "check route.row_filter".into())
+            }
             _ if row.is_marked && (row.is_before_slot || row.is_before_interval) => (
                 Fate::BeforeSlot,
                 "the row is marked as published, and is older than the slot or lies in a gap that was accepted",
-                "no action is needed if a polling relay has published it",
+                "no action is needed if a polling relay has published it".into(),
             ),
             _ if row.is_before_slot => (
                 Fate::BeforeSlot,
                 "the row was committed before the slot or the publication included its table",
-                if_lacking,
+                if_lacking(),
             ),
             (_, Some(doubt)) if !is_unread => return (Fate::Unknown, doubt.clone()),
             _ if row.is_before_interval && row.is_confirmed => {
-                (Fate::BeforeSlot, "the row is older than the slot, or lies in a gap that was accepted", if_lacking)
+                (Fate::BeforeSlot, "the row is older than the slot, or lies in a gap that was accepted", if_lacking())
             }
             _ if row.is_marked => (
                 Fate::Unknown,
                 "the row is marked as published, but its record was not found. Another relay may have sent it in \
                  another form",
-                ASK_CONSUMERS,
+                ASK_CONSUMERS.into(),
             ),
             _ if !row.is_confirmed => return (Fate::Pending, relay.waiting.clone()),
             _ if row.is_before_settings => (
                 Fate::Unknown,
                 "the record was not found, but the relay may have published the row with earlier settings",
-                "if the row had another topic then, add --in-topic",
+                format!("if the row had another topic then, run `walpost find --message-id {} --topic TOPIC`", id()),
             ),
             _ => (
                 Fate::Missing,
                 "the relay has passed the row, but its topic does not have the record. The row may have been updated \
                  since, or Kafka may have lost the record",
-                if_lacking,
+                if_lacking(),
             ),
         };
         (fate, Diagnosis::new(reason, remedy))
     }
+}
 
-    pub(super) fn report(&self, relay: &RelayFacts) -> EventReport {
-        let (fate, Diagnosis { reason, remedy }) = self.fate(relay);
-        let text = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
-        let time = |ms: Option<i64>| Some(format!("{:.3}", jiff::Timestamp::from_millisecond(ms?).ok()?));
-        let first = self.places.iter().min_by_key(|place| (place.time_ms, place.offset));
-        EventReport {
-            fate,
-            time: time(self.time_ms.or(first.and_then(|place| place.time_ms))),
-            table: self.table.clone(),
-            id: self.row.as_ref().and_then(|row| row.id.clone()),
-            message_id: text(&self.message_id),
-            key: text(&self.key),
-            event_type: text(&self.event_type),
-            topic: self.topic.clone(),
-            partition: first.map(|place| place.partition),
-            offset: first.map(|place| place.offset),
-            published_at: time(first.and_then(|place| place.time_ms)),
-            scheduled_for: self.scheduled_for.clone(),
-            duplicates: self.places.len().saturating_sub(1),
-            parked_id: self.parked_id,
-            reason: Some(reason).filter(|it| !it.is_empty()),
-            remedy: Some(remedy).filter(|it| !it.is_empty()),
-        }
-    }
+/// Returns whether a topic whose oldest record has this time may have been created after a row.
+pub(super) fn topic_may_be_newer(oldest_ms: Option<i64>, created_ms: Option<i64>) -> bool {
+    oldest_ms.zip(created_ms).is_none_or(|(oldest, created)| oldest > created)
 }
 
 /// Sorts events from the oldest to the newest. The rows of a table must already be in order, and stay so. A row's
@@ -257,32 +270,4 @@ pub(super) fn sort(events: &mut Vec<Event>) {
     }));
     keyed.sort_by_key(|(key, event)| (event.scheduled_for.is_some(), *key));
     events.extend(keyed.into_iter().map(|(_, event)| event));
-}
-
-impl EventReport {
-    pub(super) fn lines(&self) -> Vec<String> {
-        let parts = [("event type", &self.event_type), ("key", &self.key), ("message", &self.message_id)];
-        let mut parts = Vec::from_iter(
-            parts
-                .into_iter()
-                .filter_map(|(name, text)| Some(format!("{name} {}", QuotedBytes(text.as_ref()?.as_bytes())))),
-        );
-        parts.extend(self.id.as_ref().zip(self.table.as_ref()).map(|(id, table)| format!("row {id} of {table}")));
-        let mut fate = serde_json::json!(self.fate).as_str().unwrap_or_default().replace('_', " ");
-        if let Some(time) = &self.scheduled_for {
-            fate += &format!(" for {time}");
-        }
-        let mut lines = vec![format!("{}  {fate}: {}", self.time.as_deref().unwrap_or("(no time)"), parts.join(", "))];
-        if let (Some(topic), Some(partition), Some(offset)) = (&self.topic, self.partition, self.offset) {
-            let at = self.published_at.as_ref().map(|time| format!(", at {time}")).unwrap_or_default();
-            let duplicates =
-                if self.duplicates > 0 { format!(" (duplicates: {})", self.duplicates) } else { String::new() };
-            lines.push(format!("  topic {topic}, partition {partition}, offset {offset}{at}{duplicates}"));
-        } else if let Some(topic) = &self.topic {
-            lines.push(format!("  topic {topic}"));
-        }
-        lines.extend(self.reason.iter().map(|reason| format!("  reason: {reason}")));
-        lines.extend(self.remedy.iter().map(|remedy| format!("  remedy: {remedy}")));
-        lines
-    }
 }

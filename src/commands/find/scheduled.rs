@@ -1,10 +1,9 @@
 //! Collects the wanted events that wait in the scheduled table.
 
-use super::EVENTS_MAX;
 use super::database::Findings;
 use super::event::{Event, Fate};
+use super::tables::TableSelection;
 use crate::database::catalog::scheduled::{self, ScheduledTable};
-use crate::database::catalog::{InspectedTable, columns};
 use crate::database::rows::table_router::TableRouter;
 use crate::database::state::interval::integer_id;
 use crate::diagnosis::Diagnosis;
@@ -14,30 +13,28 @@ use crate::features::scheduled::rejection_remedy;
 use crate::parking::waiting_rows;
 use crate::postgres::Client;
 
-/// Scheduled events come last, and must not displace all others.
-const SCHEDULED_MAX: usize = EVENTS_MAX / 2;
-
 impl Findings {
-    /// Returns the events of a table's scheduled table. If that cannot be read, this adds a doubt.
+    /// Returns up to `limit` events of a table's scheduled table. If that cannot be read, this adds a doubt.
     pub(super) async fn scheduled_events(
         &mut self,
         client: &Client,
-        inspected: &InspectedTable,
+        selection: &TableSelection<'_>,
+        limit: usize,
     ) -> Fallible<Vec<Event>> {
-        let InspectedTable { table, facts, .. } = inspected;
+        let TableSelection { table, facts, .. } = selection;
         if !scheduled::is_supported(table) {
             return Ok(Vec::new());
         }
         let Some(scheduled) = ScheduledTable::find(client, &table.outbox, facts.oid).await? else {
             return Ok(Vec::new());
         };
-        let mut events = self.read_scheduled(client, inspected, &scheduled).await.unwrap_or_else(|error| {
+        let mut events = self.read_scheduled(client, selection, &scheduled, limit).await.unwrap_or_else(|error| {
             self.doubts.insert(format!("{} was not searched: {error}", scheduled.name));
             Vec::new()
         });
-        if events.len() > SCHEDULED_MAX {
-            events.truncate(SCHEDULED_MAX);
-            self.doubts.insert(format!("only the next {SCHEDULED_MAX} events of {} are shown", scheduled.name));
+        if events.len() > limit {
+            events.truncate(limit);
+            self.doubts.insert(format!("only the next {limit} events of {} are included", scheduled.name));
         }
         Ok(events)
     }
@@ -45,17 +42,16 @@ impl Findings {
     async fn read_scheduled(
         &self,
         client: &Client,
-        InspectedTable { table, facts, .. }: &InspectedTable,
+        TableSelection { table, facts, mapping, condition, .. }: &TableSelection<'_>,
         scheduled: &ScheduledTable,
+        limit: usize,
     ) -> Fallible<Vec<Event>> {
-        let mapping = columns::mapping(table, facts)?;
         // A row gets its integer id at the release.
-        if self.criteria.ids.is_some() && integer_id(facts, &mapping).is_some() {
+        if self.criteria.ids.is_some() && integer_id(facts, mapping).is_some() {
             return Ok(Vec::new());
         }
-        let condition = self.condition(facts, &mapping)?;
         let mut events = Vec::new();
-        for (row, known) in scheduled.rows(client, &mapping, &condition, SCHEDULED_MAX as i64 + 1).await? {
+        for (row, known) in scheduled.rows(client, mapping, condition, limit as i64 + 1).await? {
             let mut router = TableRouter::new(table, &row.relation, mapping.clone())?;
             events.push(Event {
                 table: Some(scheduled.name.clone()),

@@ -6,21 +6,16 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write as _;
 use std::ops::Range;
-use std::time::{Duration, Instant};
-
-use indicatif::ProgressBar;
 
 use super::database::{Findings, Wanted};
-use super::event::{ASK_CONSUMERS, Event};
-use super::records::{Candidate, UNIQUE_ID_BYTES, plain_header};
+use super::event::Event;
+use super::reader::RecordReader;
+use super::records::{Candidate, UNIQUE_ID_BYTES, has_own_headers, plain_header};
 use super::{EVENTS_MAX, FindArgs};
 use crate::commands::console::warn;
-use crate::commands::progress::counter;
 use crate::config::Settings;
-use crate::database::rows::criteria::{RowIds, period_around};
-use crate::diagnosis::Diagnosis;
+use crate::database::rows::criteria::period_around;
 use crate::features::phantoms::topic_pattern;
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::kafka::reading::scanner::ScanFailure;
@@ -28,44 +23,16 @@ use crate::kafka::reading::search::{Coverage, SearchRange, TopicSearch};
 use crate::message::router::{partition, plain_key};
 use crate::status::metrics::OTHER;
 
-/// Without a terminal, the progress is printed at this interval.
-const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 /// A row that the relay may not have reached is sought among only this many recent records of other partitions.
 const RECENT_RECORDS: u64 = 1_000;
 
-pub(super) fn search(settings: &Settings, args: &FindArgs, found: &mut Findings) {
-    let kafka = TopicSearch::connect(settings).map_err(|error| {
-        Diagnosis::new(format!("Kafka could not be read: {error}"), "check the connection with `walpost doctor`")
-    });
-    let kafka = kafka.and_then(|kafka| match found.relay.kafka_cluster_id.as_ref().zip(kafka.cluster_id()) {
-        Some((relays, own)) if *relays != own => Err(Diagnosis::new(
-            format!("the relay publishes to Kafka cluster {relays}, but these brokers belong to {own}"),
-            "pass the relay's brokers",
-        )),
-        _ => Ok(kafka),
-    });
-    let kafka = match &kafka {
-        Ok(kafka) => kafka,
-        Err(why) => {
-            found.events.iter_mut().for_each(|event| event.doubt = Some(why.clone()));
-            found.doubts.insert(why.to_string());
-            return;
-        }
-    };
-    let mut search = Search {
-        settings,
-        args,
-        found,
-        kafka,
-        progress: counter("records searched"),
-        printed_at: Instant::now(),
-        complete: BTreeMap::new(),
-        later_records: 0,
-    };
+pub(super) fn search(settings: &Settings, args: &FindArgs, found: &mut Findings, kafka: &TopicSearch) {
+    let reader = &RecordReader::new(kafka, args.max_records);
+    let mut search = Search { settings, args, found, kafka, reader, complete: BTreeMap::new(), later_records: 0 };
     search.find_deleted_rows();
     search.find_rows(false);
     search.find_rows(true);
-    search.progress.finish_and_clear();
+    search.find_originals();
 }
 
 struct Search<'a> {
@@ -73,8 +40,7 @@ struct Search<'a> {
     args: &'a FindArgs,
     found: &'a mut Findings,
     kafka: &'a TopicSearch,
-    progress: ProgressBar,
-    printed_at: Instant,
+    reader: &'a RecordReader<'a>,
     /// The partitions that were read from their beginning to their end.
     complete: BTreeMap<(String, Vec<i32>), Coverage>,
     /// The number of wanted records without a row that were published after the period.
@@ -83,7 +49,7 @@ struct Search<'a> {
 
 /// What the settings and the relay's notes say about a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum TopicUse {
+pub(super) enum TopicUse {
     Own,
     /// The topic matches a template, which another outbox may have too.
     Matching,
@@ -101,44 +67,9 @@ enum Sought<'a> {
 }
 
 impl Search<'_> {
-    fn records_left(&self) -> u64 {
-        self.args.max_records.saturating_sub(self.progress.position())
-    }
-
-    /// Returns the topics in which the records of deleted rows can be, the most likely first.
-    fn topics(&self) -> BTreeSet<(TopicUse, String)> {
-        if let Some(topic) = &self.args.in_topic {
-            return BTreeSet::from([(TopicUse::Own, topic.clone())]);
-        }
-        let Findings { templates, events, relay, .. } = &*self.found;
-        let (open, constant): (Vec<_>, Vec<_>) =
-            templates.iter().filter(|it| *it != "{topic}").partition(|it| it.contains('{'));
-        let patterns = Vec::from_iter(open.into_iter().filter_map(|template| topic_pattern(template)));
-        let of_rows = events.iter().filter(|event| event.row.is_some()).filter_map(|event| event.topic.as_ref());
-        // The notes do not say which table has used a topic.
-        let noted = relay.topics.iter().filter(|topic| *topic != OTHER && self.args.selection.in_table.is_none());
-        let mut topics = BTreeMap::from_iter(of_rows.chain(constant).chain(noted).map(|topic| (topic, TopicUse::Own)));
-        for topic in self.kafka.topics.keys().filter(|topic| !topic.starts_with("__")) {
-            let is_matching = patterns.iter().any(|it| it.is_match(topic));
-            let may_be_named_by_a_row =
-                templates.contains("{topic}") && topic.starts_with(&self.settings.topics.prefix);
-            if is_matching || may_be_named_by_a_row {
-                let otherwise = if is_matching { TopicUse::Matching } else { TopicUse::Unlikely };
-                topics.entry(topic).or_insert(if relay.topics.contains(topic) { TopicUse::Own } else { otherwise });
-            }
-        }
-        topics.into_iter().map(|(topic, topic_use)| (topic_use, topic.clone())).collect()
-    }
-
     fn find_deleted_rows(&mut self) {
         let mut wanted = self.found.wanted();
         wanted.retain(|it| matches!(it, Wanted::Key(_)) || !self.settings.headers.id.is_empty());
-        let has_the_row = matches!(self.found.criteria.ids, Some(RowIds::One(_))) && !self.found.events.is_empty();
-        if wanted.is_empty() && !has_the_row {
-            let doubt =
-                "deleted rows cannot be found by these criteria; use --key or --message-id alone to include them";
-            self.found.doubts.insert(doubt.to_owned());
-        }
         for wanted in &wanted {
             self.find_near_message_id(wanted);
             let period = self.found.criteria.period();
@@ -158,11 +89,11 @@ impl Search<'_> {
     fn find_near_message_id(&mut self, wanted: &Wanted) {
         let Wanted::MessageId(id) = wanted else { return };
         let Some(near) = period_around(id).filter(|_| !self.found.criteria.has_period()) else { return };
-        let searched = self.progress.position();
+        let searched = self.reader.progress.position();
         self.find_records(wanted, &(near.start.as_millisecond()..near.end.as_millisecond()));
         if !self.found.has_message(id) {
             // The complete search reads these records again, and they must not count twice against its limit.
-            self.progress.set_position(searched);
+            self.reader.progress.set_position(searched);
         }
     }
 
@@ -178,7 +109,7 @@ impl Search<'_> {
         let hash = (by_key && self.found.key_selects_partition)
             .then(|| partition::hash(self.settings.route.partitioner, &key));
         let is_distinctive = !by_key && text.len() >= UNIQUE_ID_BYTES;
-        let (topics, mut doubts) = (self.topics(), Vec::new());
+        let (topics, mut doubts) = (candidate_topics(self.settings, self.args, self.found, self.kafka), Vec::new());
         if topics.is_empty() {
             doubts.push("no topic matches route.topic; either none exists, or the ACLs hide them".to_owned());
         }
@@ -190,11 +121,11 @@ impl Search<'_> {
             }
             if *topic_use == TopicUse::Unlikely && !is_distinctive && !self.found.rows_name_topics {
                 if self.found.events.is_empty() && period.end == i64::MAX {
-                    warn("only the outbox's known topics were searched; if the row named another, add --in-topic");
+                    warn("only the outbox's known topics were searched; if the row named another, add --topic");
                 }
                 break;
             }
-            let max_records = self.records_left() / (likely.max(1) + u64::from(has_rows));
+            let max_records = self.reader.records_left() / (likely.max(1) + u64::from(has_rows));
             likely = likely.saturating_sub(1);
             let sought = Sought::Records(wanted, &key, *topic_use);
             let result = self.kafka.partitions(topic).and_then(|count| {
@@ -216,7 +147,7 @@ impl Search<'_> {
                     None => Ok(coverage),
                 }
             });
-            let doubt = self.doubt(topic, &result, period.start);
+            let doubt = self.reader.doubt(topic, &result, period.start);
             doubts
                 .extend(doubt.map(|doubt| format!("the events of deleted rows may be missing here, because {doubt}")));
         }
@@ -253,7 +184,7 @@ impl Search<'_> {
         })?;
         let former = BTreeSet::from_iter((1..count).map(|fewer| (hash % fewer).cast_signed()));
         range.partitions = former.into_iter().filter(|number| !range.partitions.contains(number)).collect();
-        range.max_records = range.max_records.min(self.records_left());
+        range.max_records = range.max_records.min(self.reader.records_left());
         if range.partitions.is_empty() || range.period.is_empty() {
             return Ok(Coverage::default());
         }
@@ -271,7 +202,7 @@ impl Search<'_> {
             .topics
             .iter()
             .filter(|topic| *topic != OTHER && !patterns.iter().any(|it| it.is_match(topic)));
-        let former = Vec::from_iter(former.chain(&self.args.in_topic));
+        let former = Vec::from_iter(former);
         let mut groups = BTreeMap::<_, Vec<usize>>::new();
         for (index, event) in self.found.events.iter().enumerate().filter(|(_, it)| it.places.is_empty()) {
             let Some((row, hash)) = event.row.as_ref().zip(event.partition_hash) else { continue };
@@ -304,7 +235,7 @@ impl Search<'_> {
                     topic: &topic,
                     partitions,
                     period: since..i64::MAX,
-                    max_records: self.records_left().min(if is_recent_only { RECENT_RECORDS } else { u64::MAX }),
+                    max_records: self.reader.records_left().min(if is_recent_only { RECENT_RECORDS } else { u64::MAX }),
                     prefers_newest: is_recent_only,
                 };
                 self.read(&range, Sought::Rows(&indexes))
@@ -312,12 +243,34 @@ impl Search<'_> {
             for index in indexes {
                 let event = &self.found.events[index];
                 if !anywhere {
-                    self.found.events[index].doubt = self.doubt(&topic, &result, event.not_before_ms);
+                    self.found.events[index].doubt = self.reader.doubt(&topic, &result, event.not_before_ms);
                 } else if event.is_confirmed() && event.topic.as_ref() == Some(&topic) {
-                    let doubt = self.doubt(&topic, &result, 0);
+                    let doubt = self.reader.doubt(&topic, &result, 0);
                     self.found.events[index].doubt =
                         doubt.or_else(|| event.predates(&topic, result.as_ref().ok()?.oldest_ms));
                 }
+            }
+        }
+    }
+
+    /// Looks for the first records of the rows that were found only as a replay. An update may have changed the key or the
+    /// creation time of such a row, so this reads every partition.
+    fn find_originals(&mut self) {
+        let mut by_topic = BTreeMap::<String, Vec<&mut Event>>::new();
+        for event in self.found.events.iter_mut().filter(|it| it.is_replay && it.other_records.is_empty()) {
+            by_topic.entry(event.topic.clone().unwrap_or_default()).or_default().push(event);
+        }
+        for (topic, mut events) in by_topic {
+            let until = events.iter().filter_map(|event| event.first_place()?.time_ms).max().unwrap_or(i64::MAX);
+            let result = self.reader.read_topic(&topic, 0..until, |record| {
+                let Some(id) = plain_header(record, &self.settings.headers.id, self.settings) else { return };
+                if let Some(event) = events.iter_mut().find(|event| event.message_id.as_ref() == Some(&id)) {
+                    Candidate::new(record, self.settings, self.args.payload).note_as_original(event);
+                }
+            });
+            if !result.as_ref().is_ok_and(|coverage| !coverage.is_limited) {
+                let text = |doubt| format!("a replayed event may have an earlier record, but {doubt}");
+                self.found.doubts.extend(self.reader.doubt(&topic, &result, 0).map(text));
             }
         }
     }
@@ -327,19 +280,9 @@ impl Search<'_> {
         if let (Some(coverage), Sought::Rows(_)) = (self.complete.get(&place), sought) {
             return Ok(*coverage);
         }
-        let kafka = self.kafka;
-        let coverage = kafka.read(range, |record| {
-            self.progress.inc(1);
-            if self.progress.is_hidden() && self.printed_at.elapsed() >= PROGRESS_EVERY {
-                self.printed_at = Instant::now();
-                let _ = writeln!(
-                    std::io::stderr(),
-                    "searched {} of at most {} records",
-                    self.progress.position(),
-                    self.args.max_records
-                );
-            }
-            let is_wanted = self.visit(&record, sought);
+        let reader = self.reader;
+        let coverage = reader.read(range, |record| {
+            let is_wanted = self.visit(record, sought);
             let Sought::Rows(indexes) = sought else { return true };
             !is_wanted || indexes.iter().any(|index| self.found.events[*index].places.is_empty())
         })?;
@@ -368,14 +311,14 @@ impl Search<'_> {
                 (id.is_some_and(|id| id.eq_ignore_ascii_case(text.as_bytes())), topic_use)
             }
         };
-        if !is_wanted || record.headers.iter().any(|(name, _)| name.starts_with("dead_letter.")) {
+        if !is_wanted {
             return false;
         }
-        let candidate = Candidate::new(record, self.settings);
+        let candidate = Candidate::new(record, self.settings, self.args.payload);
         if candidate.assign(&mut self.found.events, topic_use == TopicUse::Own) || matches!(sought, Sought::Rows(_)) {
             return true;
         }
-        let has_own_headers = candidate.has_own_headers();
+        let has_own_headers = has_own_headers(record, self.settings);
         let is_of_outbox = match topic_use {
             TopicUse::Own => has_own_headers,
             TopicUse::Unlikely if !has_own_headers => return false,
@@ -395,30 +338,33 @@ impl Search<'_> {
         }
         true
     }
+}
 
-    /// Returns the reason why a record from this time on may exist although it was not read.
-    fn doubt(&self, topic: &str, result: &Result<Coverage, ScanFailure>, since_ms: i64) -> Option<Diagnosis> {
-        let (reason, remedy) = match result {
-            Err(ScanFailure::Denied) => (
-                format!("an ACL does not allow reading the topic {topic}"),
-                "grant this principal Read and Describe on the topic, or log in as a consumer",
-            ),
-            Err(error) => (format!("the topic {topic} could not be read: {error}"), "run this command again"),
-            Ok(Coverage { is_limited: true, .. }) => (
-                format!(
-                    "the limit of {} records did not allow reading enough of the topic {topic}",
-                    self.args.max_records
-                ),
-                "narrow the search with --since and --until, or raise --max-records",
-            ),
-            Ok(Coverage { retained_from: Some(from), .. }) if since_ms < *from => {
-                (format!("Kafka's retention has deleted older records of the topic {topic}"), ASK_CONSUMERS)
-            }
-            Ok(Coverage { has_holes: true, .. }) => {
-                (format!("some offsets of the topic {topic} have no record, so it may be compacted"), ASK_CONSUMERS)
-            }
-            Ok(_) => return None,
-        };
-        Some(Diagnosis::new(reason, remedy))
+/// Returns the topics in which the records of deleted rows can be, the most likely first.
+pub(super) fn candidate_topics(
+    settings: &Settings,
+    args: &FindArgs,
+    found: &Findings,
+    kafka: &TopicSearch,
+) -> BTreeSet<(TopicUse, String)> {
+    if let Some(topic) = &args.filter.topic {
+        return BTreeSet::from([(TopicUse::Own, topic.clone())]);
     }
+    let Findings { templates, events, relay, .. } = found;
+    let (open, constant): (Vec<_>, Vec<_>) =
+        templates.iter().filter(|it| *it != "{topic}").partition(|it| it.contains('{'));
+    let patterns = Vec::from_iter(open.into_iter().filter_map(|template| topic_pattern(template)));
+    let of_rows = events.iter().filter(|event| event.row.is_some()).filter_map(|event| event.topic.as_ref());
+    // The notes do not say which table has used a topic.
+    let noted = relay.topics.iter().filter(|topic| *topic != OTHER && args.selection.in_table.is_none());
+    let mut topics = BTreeMap::from_iter(of_rows.chain(constant).chain(noted).map(|topic| (topic, TopicUse::Own)));
+    for topic in kafka.topics.keys().filter(|topic| !topic.starts_with("__")) {
+        let is_matching = patterns.iter().any(|it| it.is_match(topic));
+        let may_be_named_by_a_row = templates.contains("{topic}") && topic.starts_with(&settings.topics.prefix);
+        if is_matching || may_be_named_by_a_row {
+            let otherwise = if is_matching { TopicUse::Matching } else { TopicUse::Unlikely };
+            topics.entry(topic).or_insert(if relay.topics.contains(topic) { TopicUse::Own } else { otherwise });
+        }
+    }
+    topics.into_iter().map(|(topic, topic_use)| (topic_use, topic.clone())).collect()
 }

@@ -126,7 +126,8 @@ impl ChosenRows {
         let (remaining, mut after) = remaining_tables(outbox, &renamed_tables(session, outbox).await?, args)?;
         let has_several_tables = remaining.len() > 1 || after != args.after;
         // A resumed replay skips the tables in which its first attempt may have found the values.
-        let missing = if args.after.is_none() { Missing::all_of(&criteria) } else { Missing::default() };
+        let missing =
+            if args.after.is_none() { Missing::all_of(&criteria).with(&args.filter) } else { Missing::default() };
         let mut selector = Selector { session, args, criteria, relays, zone_warning: ZoneWarning::default(), missing };
         let (mut tables, mut failures) = (Vec::new(), TableFailures::default());
         for table in &remaining {
@@ -180,7 +181,7 @@ impl ChosenRows {
 
 impl Selector<'_> {
     async fn select(&mut self, table: &Table, after: Option<String>) -> Fallible<TableToReplay> {
-        let (session, criteria) = (self.session, &self.criteria);
+        let session = self.session;
         let outbox = outbox::find(session, table).await?;
         let InspectedOutbox { table: facts, mapping, .. } = &outbox;
         // The rows are read with `row_security = off`, which Postgres rejects even if a policy allows every row.
@@ -192,6 +193,7 @@ impl Selector<'_> {
         let pruned = PrunedRows::read(session, table, facts, mapping).await?;
         let rules = self.key_rules(table, &outbox, pruned.as_ref()).await?;
         let has_exact_keys = rules.as_ref().is_some_and(|rules| rules.is_exact);
+        let criteria = &self.args.filter.narrow(session, table, (facts, mapping), &self.criteria).await?;
         if criteria.has_period() {
             self.zone_warning.check(session, facts, mapping, Readings::Either).await?;
         }

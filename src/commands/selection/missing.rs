@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::FilterArgs;
 use crate::database::catalog::TableFacts;
 use crate::database::rows::criteria::{RowCriteria, RowIds};
 use crate::database::rows::scans::ScanKind;
@@ -36,6 +37,17 @@ impl Missing {
             others: ids.chain(criteria.aggregate_type.iter().map(|name| format!("--type {name:?}"))).collect(),
             pruned: None,
         }
+    }
+
+    /// Adds the options that narrow the criteria.
+    pub(in crate::commands) fn with(mut self, filter: &FilterArgs) -> Missing {
+        self.others.extend(filter.given());
+        self
+    }
+
+    /// Returns whether a key or a message id is missing.
+    pub(in crate::commands) fn has_values(&self) -> bool {
+        !self.keys.is_empty() || !self.message_ids.is_empty()
     }
 
     /// Notes that an event has met the selection.

@@ -57,6 +57,11 @@ pub(crate) fn latest(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     }
 }
 
+/// Returns an SQL expression for the creation time in the zone of the database, if it has no zone of its own.
+pub(crate) fn in_default_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    without_zone(table, mapping).map(|time| format!("({time}::timestamp AT TIME ZONE {DEFAULT_ZONE})"))
+}
+
 /// Returns a condition that a row was created before the SQL expression `bound`, or `None` if rows have no time.
 pub(crate) fn is_before(table: &TableFacts, mapping: &Mapping, bound: &str, readings: Readings) -> Option<String> {
     compare(table, mapping, "<", bound, if readings == Readings::Both { "least" } else { "greatest" })

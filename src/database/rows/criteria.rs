@@ -68,10 +68,11 @@ pub struct RowCriteria {
     pub until: Option<TimeBound>,
     pub ids: Option<RowIds>,
     pub aggregate_type: Option<String>,
-    /// Only `find` sets this.
     pub event_type: Option<String>,
     pub keys: Vec<String>,
     pub message_ids: Vec<String>,
+    /// Further SQL conditions, which apply to one table. They may run only in a read-only transaction.
+    pub conditions: Vec<String>,
 }
 
 /// The reasons why criteria do not apply to a table.
@@ -88,6 +89,11 @@ pub enum CriteriaError {
         name = .field.name()
     )]
     NoColumn { table: String, field: Field },
+    #[error(
+        "rows of {0} cannot be selected by topic, because route.topic or columns.topic uses a filter; select them with \
+         --type, --event-type or --where"
+    )]
+    NoTopic(String),
     #[error(transparent)]
     NoTime(Diagnosis),
 }
@@ -163,19 +169,25 @@ impl RowCriteria {
             let (expression, array) = comparison(table, mapping, field, values).ok_or_else(no_column)?;
             terms.push(format!("{expression} = ANY ({array})"));
         }
+        terms.extend_from_slice(&self.conditions);
         Ok(all_of(&terms))
     }
 }
 
 /// Returns the period around the time in a UUID of version 7, or `None` for any other id.
 pub(crate) fn period_around(message_id: &str) -> Option<Range<Timestamp>> {
+    let time = id_time(message_id)?;
+    Some(time.checked_sub(NEAR_ID).ok()?..time.checked_add(NEAR_ID).ok()?)
+}
+
+/// Returns the time in a UUID of version 7, or `None` for any other id.
+pub(crate) fn id_time(message_id: &str) -> Option<Timestamp> {
     let digits = is_uuid(message_id).then(|| message_id.replace('-', ""))?;
     let (milliseconds, rest) = digits.split_at(12);
     if !rest.starts_with('7') {
         return None;
     }
-    let time = Timestamp::from_millisecond(i64::from_str_radix(milliseconds, 16).ok()?).ok()?;
-    Some(time.checked_sub(NEAR_ID).ok()?..time.checked_add(NEAR_ID).ok()?)
+    Timestamp::from_millisecond(i64::from_str_radix(milliseconds, 16).ok()?).ok()
 }
 
 fn is_uuid(text: &str) -> bool {

@@ -30,7 +30,7 @@ impl ScanKind {
     pub(crate) async fn of(client: &Client, table: &TableFacts, condition: &str) -> Result<ScanKind, QueryError> {
         let name = table.sql();
         let (plans, explain) = (query::read(client, &name), format!("EXPLAIN SELECT FROM {name} WHERE {condition}"));
-        let plan: Vec<String> = plans.all(&explain, &[]).await?;
+        let plan: Vec<String> = plans.all_with("", &explain, &[]).await?;
         if plan.iter().filter_map(|line| sequential_cost(line)).sum::<f64>() < LARGE_SCAN_COST {
             return Ok(ScanKind::Cheap);
         }
@@ -110,7 +110,8 @@ pub(crate) async fn whole_table_warning(
         RowCriteria { message_ids, .. } if !message_ids.is_empty() => Field::MessageId,
         RowCriteria { keys, .. } if !keys.is_empty() => Field::AggregateId,
         RowCriteria { aggregate_type: Some(_), .. } => Field::AggregateType,
-        _ => Field::CreatedAt,
+        RowCriteria { until: Some(_), .. } => Field::CreatedAt,
+        _ => return Ok(warning + ". To avoid that, try --since"),
     };
     if let Some(column) = mapping.column_name(field).map(|name| quote_ident(name)) {
         // BRIN keeps the times of deleted rows, so it cannot find the oldest rows.

@@ -31,7 +31,7 @@ pub struct RowsToReplay {
     places: Range<u64>,
     /// The selection has seen the rows of all older transactions.
     horizon: u64,
-    layout: Arc<ReplayLayout>,
+    pub(super) layout: Arc<ReplayLayout>,
     pub summary: Summary,
 }
 

@@ -56,6 +56,15 @@ impl AdminCommands {
         )
     }
 
+    /// Grants what is needed to read the offsets and the members of a consumer group.
+    pub fn grant_group(&self, group: &str) -> String {
+        let (principal, group) = (quote(&self.principal), quote(group));
+        if self.aws_iam {
+            return format!("in the IAM policy, allow kafka-cluster:DescribeGroup on the group {group}");
+        }
+        self.command(ACLS_TOOL, &format!("--add --allow-principal {principal} --operation Describe --group {group}"))
+    }
+
     pub fn create(&self, topic: &str) -> String {
         self.command(TOPICS_TOOL, &format!("--create --topic {topic}"))
     }

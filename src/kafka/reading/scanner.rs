@@ -19,7 +19,7 @@ use crate::kafka::refusal::{code_of, is_denied, is_unreachable};
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// A search waits this long for a response or for the next record.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A topic and the number of a partition.
 pub(crate) type Partition = (String, i32);

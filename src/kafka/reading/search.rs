@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer as _;
@@ -11,6 +11,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use crate::config::Settings;
 use crate::kafka::credentials::AuthenticatedClient;
 use crate::kafka::reading::consumer::{ConsumedRecord, Consumer};
+use crate::kafka::reading::groups::{self, GroupState};
 use crate::kafka::reading::read_back::offsets;
 use crate::kafka::reading::scanner::{self, Partition, ScanFailure, Scanner, TIMEOUT};
 use crate::kafka::refusal::is_missing;
@@ -40,6 +41,19 @@ pub(crate) struct Coverage {
     pub oldest_ms: Option<i64>,
 }
 
+impl Coverage {
+    /// Combines the results for two ranges of a topic.
+    pub(crate) fn and(self, other: Coverage) -> Coverage {
+        Coverage {
+            records: self.records + other.records,
+            is_limited: self.is_limited || other.is_limited,
+            retained_from: self.retained_from.max(other.retained_from),
+            has_holes: self.has_holes || other.has_holes,
+            oldest_ms: self.oldest_ms.into_iter().chain(other.oldest_ms).min(),
+        }
+    }
+}
+
 /// The consumers of a search, which join no group and commit nothing.
 pub(crate) struct TopicSearch {
     /// Reads the metadata and the offsets, including those behind another producer's open transaction.
@@ -51,15 +65,23 @@ pub(crate) struct TopicSearch {
 }
 
 impl TopicSearch {
-    pub(crate) fn connect(settings: &Settings) -> Result<TopicSearch, ScanFailure> {
+    /// Fails unless a broker responds `within` this time.
+    pub(crate) fn connect(settings: &Settings, within: Duration) -> Result<TopicSearch, ScanFailure> {
         let consumer = scanner::open(settings, |_| {})?;
-        let topics = scanner::partition_counts(&consumer, TIMEOUT)?;
+        let topics = scanner::partition_counts(&consumer, within)?;
         let committed = scanner::open(settings, |config| _ = config.set("isolation.level", "read_committed"))?;
         Ok(TopicSearch { consumer, committed, topics })
     }
 
     pub(crate) fn cluster_id(&self) -> Option<String> {
         self.consumer.client().fetch_cluster_id(TIMEOUT)
+    }
+
+    pub(crate) fn group(&self, name: &str, partitions: &[(&str, i32)]) -> Result<GroupState, ScanFailure> {
+        groups::state(&self.consumer, name, partitions).map_err(|code| match code {
+            Code::GroupAuthorizationFailed => ScanFailure::Denied,
+            code => ScanFailure::Failed(code),
+        })
     }
 
     /// Returns zero if the topic does not exist.
