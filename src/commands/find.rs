@@ -37,7 +37,7 @@ use summary::Ledger;
 
 /// The maximum number of events that are shown.
 const EVENTS_MAX: usize = 1_000;
-const LIMITS: &str = "SET statement_timeout = '60s'; SET lock_timeout = '5s'; SET row_security = off; SET default_transaction_read_only = on";
+const LIMITS: &str = "SET statement_timeout = '60s'; SET lock_timeout = '5s'; SET row_security = off";
 /// The wait for a broker if a row may be pending, which Postgres alone can tell during an outage.
 const BRIEFLY: Duration = Duration::from_secs(2);
 

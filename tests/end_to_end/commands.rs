@@ -5,4 +5,5 @@ mod find;
 mod large_table;
 mod output;
 mod selection;
+mod summary;
 mod tail;

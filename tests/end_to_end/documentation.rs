@@ -3,6 +3,7 @@
 mod erasure;
 mod examples;
 mod guides;
+mod incidents;
 mod output;
 mod production;
 mod scheduled;

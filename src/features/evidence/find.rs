@@ -65,9 +65,13 @@ pub async fn rows(
     limit: i64,
 ) -> Result<Vec<(Row, TableRowFacts)>, QueryError> {
     let query = RowQuery::new(client, version, outbox, condition).await?;
+    let table = query::read(client, &query.table);
+    // The condition may be a user's.
+    let transaction = table.begin("SET TRANSACTION READ ONLY").await?;
     let ordering = order::of_old_rows(client, &outbox.table, &outbox.mapping, &query.columns, condition).await?;
+    table.commit(transaction).await?;
     let statement = query.fill(statement!(find, rows), ordering.as_deref().unwrap_or(selection::BY_AGE));
-    let rows = query::read(client, &query.table).all_with(scan.settings(), &statement, &[&limit]).await?;
+    let rows = table.all_with(scan.settings(), &statement, &[&limit]).await?;
     Ok(rows.into_iter().map(|(Json(facts), texts)| (Row::from_texts(query.relation.clone(), texts), facts)).collect())
 }
 

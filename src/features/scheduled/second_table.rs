@@ -127,7 +127,8 @@ impl ScheduledTable {
             ("column_values", &values.join(", ")),
             ("row_created_at", created_at.as_deref().unwrap_or("NULL::timestamptz")),
         ];
-        let rows = query::read(client, &self.name).all(&fill(statement!(scheduled, rows), &words), &[&limit]).await?;
+        let rows =
+            query::read(client, &self.name).all_with("", &fill(statement!(scheduled, rows), &words), &[&limit]).await?;
         Ok(rows.into_iter().map(|(Json(facts), texts)| (Row::from_texts(relation.clone(), texts), facts)).collect())
     }
 }

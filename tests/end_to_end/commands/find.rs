@@ -154,7 +154,7 @@ fn the_rows_of_many_keys_are_found_in_one_pass() {
 }
 
 #[test]
-fn a_large_scan_is_announced_and_text_never_controls_the_terminal_slow() {
+fn a_slow_scan_is_announced_and_text_never_controls_the_terminal_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "");
     outbox
@@ -169,8 +169,9 @@ fn a_large_scan_is_announced_and_text_never_controls_the_terminal_slow() {
         assert!(!output.stderr.contains("no index"), "{output:?}");
     }
     let output = outbox.walpost("find --json --key").arg(key).succeeds(seconds(60));
-    assert!(output.stderr.contains("no index"), "{output:?}");
     assert_eq!(events(&output)[0]["key"], key);
+    let slow = outbox.walpost("find --key 7 --where").arg("(select true from pg_sleep(2.1))").succeeds(seconds(60));
+    assert!(slow.stderr.contains("no index"), "{slow:?}");
 }
 
 #[test]
@@ -234,4 +235,48 @@ fn a_cleared_mark_is_named_with_the_way_to_send_the_row_again() {
     let remedy = found[1]["remedy"].as_str().expect("a remedy");
     outbox.run(&format!("{} --yes", remedy.split('`').nth(1).unwrap().trim_start_matches("walpost ")));
     assert_eq!(outbox.published(), "1 2 2");
+}
+
+#[test]
+fn an_earlier_record_with_the_same_id_is_shown_and_payloads_stay_text() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    outbox.add("wrong\u{1b}[2J second");
+    outbox.catch_up();
+    outbox.sql.execute(
+        "update outbox_messages set payload = 'right' where id = 1; update outbox_messages set aggregate_id = 'other' where id = 2",
+    );
+    outbox.run("replay --all --yes --allow-stale-keys");
+    for (id, earlier, own) in [(1, 0, 2), (2, 1, 3)] {
+        let found = outbox.run(&format!("find --json --message-id {id}")).json();
+        let offsets = [&found["other_records"][0]["offset"], &found["offset"], &found["duplicates"]];
+        assert_eq!(offsets, [earlier, own, 1], "{found}");
+    }
+    let shown = outbox.run("find --id 1 --payload").stdout;
+    assert!(shown.contains("\n  payload: right\n") && shown.contains("\n    payload: wrong\\u001b[2J\n"), "{shown}");
+    assert_eq!(outbox.run("find --id 1 --payload --json").json()["other_records"][0]["payload"], "wrong\u{1b}[2J");
+    assert!(!outbox.run("find --id 1").stdout.contains("payload"));
+}
+
+#[test]
+fn a_group_needs_only_describe_and_the_remedy_grants_it() {
+    let (kafka, postgres) = (Kafka::shared_with_scram(), Postgres::start_major(MAJOR));
+    let (user, fixture) = (kafka.add_user(), OutboxFixture::new(&postgres, kafka, TablePreset::Walpost));
+    let topic = format!("outbox.event.{}", fixture.name);
+    kafka.create_topic(&topic, 1, &[]);
+    kafka.grant(&user, "Read", &topic);
+    fixture.sql().execute(&format!(
+        "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload) values ('{}', 1, 'E', '1')",
+        fixture.name
+    ));
+    let relay = fixture.walpost("run").spawn();
+    fixture.sql().wait_horizon();
+    relay.stop();
+    let find = fixture.walpost(&format!("find --id 1 --group {}", fixture.name)).kafka_user(&user);
+    let denied = wait_some(seconds(60), "the refusal", || Some(find.output(seconds(60))).filter(|it| it.code != 75));
+    assert!(denied.code == 77 && denied.stdout.contains("published"), "{denied:?}");
+    let (_, grant) = denied.stderr.split_once(" --add").expect("a command");
+    kafka.acl(&format!("--add{}", grant.split('`').next().unwrap()));
+    wait_for(seconds(60), "the ACL to apply", || find.output(seconds(60)).stdout.contains("no member is active"));
 }

@@ -181,3 +181,54 @@ fn pruning_deletes_nothing_that_a_later_replay_would_not_know_about() {
     prune.succeeds(seconds(60));
     assert_eq!(outbox.in_table("true"), "");
 }
+
+#[test]
+fn find_and_replay_select_by_event_type_topic_and_condition() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "event_type text, region text");
+    let template = format!("{}.{{region}}", outbox.name);
+    outbox.set("TOPIC", &template).run("setup");
+    outbox.sql.execute(
+        "insert into outbox_messages (aggregate_id, event_type, region, payload) \
+         select n, 'type' || n % 2, n % 3, n from generate_series(1, 6) n",
+    );
+    outbox.catch_up();
+    let topic = format!("{}.1", outbox.name);
+    let with =
+        |command: &str, condition: &str| outbox.walpost(command).arg("--where").arg(condition).output(seconds(60));
+    for (options, condition, ids) in [
+        ("--event-type type0", "true -- a comment", "2 4 6"),
+        (&*format!("--topic {topic}"), "true", "1 4"),
+        ("--event-type type1", "payload = '1' or id > 3", "1 5"),
+    ] {
+        let id = |row: &serde_json::Value| row["id"].as_str().expect("an id").to_owned();
+        let found = with(&format!("find --json {options}"), condition).stdout;
+        let mut found = Vec::from_iter(found.lines().map(|line| id(&serde_json::from_str(line).unwrap())));
+        found.sort();
+        let preview = with(&format!("replay --dry-run --json {options}"), condition).json();
+        let replayed = Vec::from_iter(preview["first_rows"].as_array().unwrap().iter().map(id));
+        assert_eq!([found.join(" "), replayed.join(" ")], [ids; 2], "{options}");
+    }
+    let preview = outbox.run(&format!("replay --dry-run --topic {topic}"));
+    let shown =
+        format!("  2 rows to the topic {topic}\nthe replay begins with:\n  row 1, event type \"type1\", key \"1\"\n");
+    assert!(
+        preview.stdout.contains(&shown) && preview.stderr.contains("discard the ids that they know"),
+        "{preview:?}"
+    );
+    assert!(outbox.run(&format!("replay --yes --topic {topic}")).stderr.contains("discard the ids that they know"));
+    assert_eq!(Kafka::shared().count(&[&topic]), 4);
+    assert!(outbox.refuses("replay --dry-run --event-type other", 1).contains("no row for --event-type \"other\""));
+    for command in ["--topic other replay --all --yes", "prune --older-than 0s --yes --topic other"] {
+        assert!(outbox.refuses(command, 2).contains("would set route.topic"));
+    }
+
+    for command in ["find --id 1", "find --id 1 --summary", "replay --id 1 --yes"] {
+        for invalid in ["true) or (true", "true); delete from outbox_messages; select (true", "no_column = 1"] {
+            assert_eq!(with(command, invalid).code, 2, "{command}: {invalid}");
+        }
+        let writing = with(command, "nextval('outbox_messages_id_seq') > 0");
+        assert!(writing.code != 0 && writing.stderr.contains("read-only transaction"), "{writing:?}");
+    }
+    assert_eq!(outbox.sql.number("select last_value from outbox_messages_id_seq"), 6);
+}

@@ -4,7 +4,7 @@ use regex_lite::Regex;
 
 use kit::*;
 
-fn masked(text: &str) -> String {
+pub(super) fn masked(text: &str) -> String {
     let varying = Regex::new(r"[0-9a-f-]{36}|[0-9A-F]+/[0-9A-F]+|[0-9][0-9.]*( [KM]?i?B)?").unwrap();
     varying.replace_all(text, "N").into_owned()
 }

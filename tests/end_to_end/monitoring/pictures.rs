@@ -9,7 +9,7 @@ use kit::*;
 const FULL_SIZE: (u32, u32) = (1000, 832);
 /// The size of a screenshot of the top of the page, which shows the reason and the remedy.
 const TOP_SIZE: (u32, u32) = (1000, 424);
-/// The time that the charts cover.
+/// The part of the charts that the pictures fill.
 const CHARTED: Duration = seconds(610);
 
 /// The servers and the outbox of an example shop, which provide the data for the manual's screenshots of the status
