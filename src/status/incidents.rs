@@ -71,10 +71,6 @@ impl IncidentWatch {
         }
     }
 
-    pub(super) fn is_open(&self) -> bool {
-        self.open.is_some()
-    }
-
     /// Returns the longest delay of the late events of the last minute.
     pub(super) fn recent_worst_delay(&self) -> Duration {
         self.recent_delays.iter().map(|(_, delay)| *delay).max().unwrap_or_default()
@@ -109,7 +105,7 @@ impl IncidentWatch {
         let is_blocked = !status.state.is_ready() && !is_starting && status.state != State::Draining;
         let is_behind = status.state == State::CatchingUp;
         let wait = status.unusual_wait().map(Duration::from_secs_f64);
-        let is_resuming = is_starting && self.is_open();
+        let is_resuming = is_starting && self.open.is_some();
         if !is_blocked && !is_behind && !is_resuming && wait.is_none() && late.is_none() {
             return;
         }

@@ -18,7 +18,7 @@ use super::health::{
 use super::incidents::{IncidentStatus, IncidentWatch, Look};
 use super::lateness::LateEvents;
 use super::metrics::add;
-use super::recent::{SAMPLE_EVERY, Samples};
+use super::recent::Samples;
 use super::recent_latency::{LatencyCounts, RecentLatencies};
 use super::warnings::{self, WarningKind};
 use super::{CleanupMetrics, Metrics, PartitionReport, RingReport, Telemetry};
@@ -156,7 +156,7 @@ impl ProcessStatus {
         Status { recent: Some(recent), database: self.database.clone(), rings: self.cleanup.rings(), ..self.now() }
     }
 
-    /// Adds a sample to the history. Call it every [`SAMPLE_EVERY`].
+    /// Adds a sample to the history. Call it every [`super::recent::SAMPLE_EVERY`].
     pub(super) fn sample(&self) {
         // Each leader passes this on to its standbys.
         self.relays().iter().for_each(|relay| relay.update(|status| status.cleanup_error = self.cleanup.failure()));
@@ -171,8 +171,7 @@ impl ProcessStatus {
     pub async fn watch_incidents(self: Arc<Self>) {
         loop {
             self.look_for_incident(IncidentWatch::observe);
-            let pause = if self.incidents().is_open() { Duration::from_secs(1) } else { SAMPLE_EVERY };
-            sleep(pause).await;
+            sleep(Duration::from_secs(1)).await;
         }
     }
 

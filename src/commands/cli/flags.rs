@@ -48,7 +48,8 @@ impl SettingFlags {
         SettingFlags::arguments().filter(is_free).collect()
     }
 
-    fn arguments() -> impl Iterator<Item = Arg> {
+    /// Returns clap's description of each flag.
+    pub(super) fn arguments() -> impl Iterator<Item = Arg> {
         let settings = FLAGS.map(|(key, value_name)| {
             let setting = settings::find(key).expect("every flag belongs to a setting");
             let argument = Arg::new(key).long(setting.flag).value_name(value_name).value_parser(secret);

@@ -197,8 +197,13 @@ fn global_settings_are_listed_once_and_accepted_by_every_command() {
     for flag in &flags {
         assert_eq!(main_help.matches(&format!("{flag} <")).count(), 1, "{flag}: {main_help}");
     }
-    let all_flags = Vec::from_iter(flags.iter().map(|flag| format!("{flag} a=b"))).join(" ");
     for path in command_paths(&ParsedArguments::command()) {
+        let mut flags = flags.clone();
+        if path.ends_with("find") || path.ends_with("replay") {
+            assert!(help_of(&format!("{path} --help")).contains("Select the events of this topic"));
+            flags.retain(|flag| flag != "--topic");
+        }
+        let all_flags = Vec::from_iter(flags.iter().map(|flag| format!("{flag} a=b"))).join(" ");
         // clap rejects an unknown flag before it reaches `--help`.
         let help = help_of(&format!("{path} {all_flags} --help"));
         assert!(flags.iter().all(|flag| !help.contains(&format!("{flag} <"))), "{help}");

@@ -49,10 +49,10 @@ fn an_outage_is_closed_with_a_command_that_accounts_for_it_slow() {
     wait_for(seconds(30), "the page to count the waiting events", || {
         relay.get("/").expect("the page").1.contains("<dt>Waiting</dt><dd>4 ")
     });
-    // The incident takes its cause from a look at the state, and the history is sampled as often.
-    let samples = |status: &Value| status["recent"]["history"]["waiting_events"].as_array().map_or(0, Vec::len);
-    let before = samples(&relay.status());
-    wait_for(seconds(30), "the next sample", || samples(&relay.status()) > before);
+    // The relay looks for the cause of an incident once a second.
+    let age = || relay.status()["oldest_unconfirmed_seconds"].as_f64().expect("an age");
+    let stalled_at = age();
+    wait_for(seconds(30), "the stall to last", || age() > stalled_at + 2.0);
     kafka.resume();
 
     let incident = relay.wait_status(seconds(60), "the end of the incident", |status| {
