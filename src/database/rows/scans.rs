@@ -110,8 +110,10 @@ pub(crate) async fn whole_table_warning(
         RowCriteria { message_ids, .. } if !message_ids.is_empty() => Field::MessageId,
         RowCriteria { keys, .. } if !keys.is_empty() => Field::AggregateId,
         RowCriteria { aggregate_type: Some(_), .. } => Field::AggregateType,
-        RowCriteria { until: Some(_), .. } => Field::CreatedAt,
-        _ => return Ok(warning + ". To avoid that, try --since"),
+        RowCriteria { event_type, conditions, .. } if event_type.is_some() || !conditions.is_empty() => {
+            return Ok(warning + ". To avoid that, try --since");
+        }
+        _ => Field::CreatedAt,
     };
     if let Some(column) = mapping.column_name(field).map(|name| quote_ident(name)) {
         // BRIN keeps the times of deleted rows, so it cannot find the oldest rows.

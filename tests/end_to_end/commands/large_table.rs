@@ -119,10 +119,15 @@ fn a_week_of_rows_is_not_read_even_if_it_has_reused_the_space_of_pruned_rows_slo
         .sql
         .execute("drop index outbox_recent_rows; alter table outbox_messages drop constraint outbox_messages_pkey");
     for (command, result) in COMMANDS {
-        let warning = outbox.run(command).stderr;
+        let mut walpost = outbox.walpost(command);
+        // `find` announces only a scan that takes long.
+        if command.starts_with("find") {
+            walpost = walpost.arg("--where").arg("(select true from pg_sleep(2.1))");
+        }
+        let warning = walpost.succeeds(seconds(60)).stderr;
         let (_, remedy) = warning.split_once("reading all of public.outbox_messages (about ").expect(command);
         outbox.sql.execute(remedy.split('`').nth(1).unwrap());
-        let output = outbox.run(command);
+        let output = walpost.succeeds(seconds(60));
         assert!(output.stdout.contains(result) && !output.stderr.contains("reading all"), "{output:?}");
         outbox.sql.execute("drop index outbox_messages_created_at_idx");
     }
