@@ -61,7 +61,7 @@ impl Run<'_> {
         let update = |payload: &str| {
             format!("update {}.outbox set payload = {payload} where payload = {placeholder}", self.schemas[table])
         };
-        let filler = if number % 4 == 0 { 100_000 } else { 0 };
+        let filler = if number.is_multiple_of(4) { 100_000 } else { 0 };
         format!(
             "{} {placeholder}; do $$ begin
                  begin {}; raise division_by_zero; exception when division_by_zero then null; end;
