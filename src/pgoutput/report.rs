@@ -130,7 +130,7 @@ pub(super) mod tests {
                 return text.clone();
             }
             let doubled = text.iter().flat_map(|byte| vec![*byte; if b"\"\\".contains(byte) { 2 } else { 1 }]);
-            [b'"'].into_iter().chain(doubled).chain([b'"']).collect()
+            [b"\"".to_vec(), doubled.collect(), b"\"".to_vec()].concat()
         };
         [b"(".to_vec(), Vec::from_iter(values.iter().map(print)).join(&b','), b")".to_vec()].concat()
     }
