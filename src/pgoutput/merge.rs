@@ -1,4 +1,4 @@
-//! Holds the rows of a committed transaction until its end, and applies its [`Report`]s to them, so that each row leaves
+//! Holds the rows of a committed transaction until its end, and applies its reports to them, so that each row leaves
 //! in the form in which it was committed. A row keeps the position of its insert.
 //!
 //! A report names no key. It replaces the newest held row that equals its old row in every streamed column, and rows are
