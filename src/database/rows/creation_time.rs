@@ -1,12 +1,13 @@
 //! Compares the creation times of rows with points in time.
 //!
 //! A `timestamp` without a zone does not show how it was written. Defaults such as `now()` use the zone of the database,
-//! while many frameworks write UTC. walpost considers both readings, and takes the one that does no harm.
+//! while many frameworks write UTC, and a release writes `columns.time_zone`. walpost considers each of these readings, and
+//! takes the one that does no harm.
 
 use crate::database::catalog::{ColumnFacts, TableFacts};
 use crate::diagnosis::Diagnosis;
 use crate::message::outbox::{Field, Mapping};
-use crate::names::quote_ident;
+use crate::names::{quote_ident, quote_literal};
 use crate::pgoutput::oid::{DATE, INTEGERS, TIMESTAMP, TIMESTAMPTZ};
 use crate::postgres::{Client, DEFAULT_ZONE, QueryError, query};
 
@@ -31,6 +32,13 @@ fn without_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     column(table, mapping).filter(|it| matches!(it.value_type_oid, DATE | TIMESTAMP)).map(|it| quote_ident(&it.name))
 }
 
+/// Converts a time with each zone in which the creation time may have been written, and returns the list of the results.
+fn in_each_zone(time: &str, mapping: &Mapping) -> String {
+    let mut zones = vec!["'UTC'".to_owned(), DEFAULT_ZONE.to_owned()];
+    zones.extend(mapping.time_zone().map(|zone| quote_literal(&format!(":{zone}"))));
+    Vec::from_iter(zones.iter().map(|zone| format!("({time}) AT TIME ZONE {zone}"))).join(", ")
+}
+
 /// Explains why the column of the creation time cannot be used, if it has the wrong type.
 pub(crate) fn wrong_type(table: &TableFacts, mapping: &Mapping) -> Option<Diagnosis> {
     let ColumnFacts { name, type_name, .. } = column(table, mapping)?;
@@ -52,7 +60,7 @@ pub(crate) fn wrong_type(table: &TableFacts, mapping: &Mapping) -> Option<Diagno
 /// Returns an SQL expression for the latest time at which a row can have been created.
 pub(crate) fn latest(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     match without_zone(table, mapping) {
-        Some(time) => Some(format!("greatest({time}::timestamptz, {time}::timestamp AT TIME ZONE {DEFAULT_ZONE})")),
+        Some(time) => Some(format!("greatest({})", in_each_zone(&format!("{time}::timestamp"), mapping))),
         None => created_at(table, mapping),
     }
 }
@@ -81,10 +89,9 @@ fn compare(table: &TableFacts, mapping: &Mapping, operator: &str, bound: &str, c
         return None;
     }
     Some(match without_zone(table, mapping) {
-        Some(_) => format!(
-            "{} {operator} {choice}(({bound}) AT TIME ZONE 'UTC', ({bound}) AT TIME ZONE {DEFAULT_ZONE})",
-            reader.first_value_sql("timestamp")?
-        ),
+        Some(_) => {
+            format!("{} {operator} {choice}({})", reader.first_value_sql("timestamp")?, in_each_zone(bound, mapping))
+        }
         None => format!("{} {operator} {bound}", reader.first_value_sql("timestamptz")?),
     })
 }
@@ -97,7 +104,11 @@ pub(crate) async fn ambiguity(
     readings: Readings,
 ) -> Result<Option<String>, QueryError> {
     let Some(column) = without_zone(table, mapping) else { return Ok(None) };
-    let reading = match (zone_unless_utc(client).await?, readings) {
+    let mut zones = Vec::from_iter(zone_unless_utc(client).await?);
+    zones.extend(mapping.time_zone().filter(|zone| *zone != "UTC").map(str::to_owned));
+    zones.dedup();
+    let zones = if zones.is_empty() { None } else { Some(zones.join(", ")) };
+    let reading = match (zones, readings) {
         (None, _) => "It is read as UTC".to_owned(),
         (Some(zone), Readings::Either) => format!("A row is selected if it matches in UTC or in {zone}"),
         (Some(zone), Readings::Both) => format!("A row is selected only if it matches both in UTC and in {zone}"),

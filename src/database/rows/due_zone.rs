@@ -48,7 +48,7 @@ pub(crate) async fn question(
     let (zone, evidence) = match offset.and_then(|offset| zone_with(offset, database_zone)) {
         Some("UTC") => ("UTC", "the newest rows suggest UTC".to_owned()),
         Some(zone) => (zone, format!("the newest rows suggest the time of {zone}, unless they are delayed or old")),
-        None => (own_zone(database_zone).unwrap_or("UTC"), "its rows suggest none".to_owned()),
+        None => (own_zone(database_zone).unwrap_or("UTC"), "the rows that this role can read suggest none".to_owned()),
     };
     Ok(Some(Diagnosis::new(
         format!("{}, and {evidence}", unknown.reason),

@@ -71,6 +71,10 @@ impl DueColumn {
         DueColumn { due, created, zone, database_zone: database_zone.unwrap_or(TimeZone::UTC) }
     }
 
+    pub(super) fn zone_name(&self) -> Option<&str> {
+        self.zone.as_ref()?.iana_name()
+    }
+
     /// Returns the time for which the row must wait, or `None` if it is an ordinary event.
     pub(super) fn of(&self, row: &Row, moment: Moment) -> Option<Due> {
         let due = column_bytes(row, self.due)?;

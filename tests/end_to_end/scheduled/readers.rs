@@ -66,6 +66,25 @@ fn the_rows_that_fell_due_during_an_outage_arrive_in_the_order_of_their_times_sl
 }
 
 #[test]
+fn a_period_selects_the_rows_whose_creation_time_is_in_the_zone_of_the_due_column() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(
+        &postgres,
+        "create table outbox_messages (id serial primary key, aggregate_id text default 'k', payload text,
+             created_at timestamp default (now() at time zone 'America/New_York'), available_at timestamp)",
+    );
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").run("setup");
+    outbox.add("a");
+    outbox.catch_up();
+    assert!(outbox.run("find --since 10m").stdout.contains("published"));
+    let relay = outbox.walpost("run").spawn();
+    outbox.wait_horizon();
+    relay.stop();
+    outbox.run("prune --older-than 1h --yes");
+    assert_eq!(outbox.in_table("true"), "a");
+}
+
+#[test]
 fn the_dry_run_of_a_backfill_names_the_rows_in_a_back_off() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = outbox_with(&postgres, "timestamptz");

@@ -14,6 +14,11 @@ impl Mapping {
         self.due.as_ref()?.of(row, moment)
     }
 
+    /// Returns `columns.time_zone`, if the table has a due time.
+    pub(crate) fn time_zone(&self) -> Option<&str> {
+        self.due.as_ref()?.zone_name()
+    }
+
     /// Returns whether the due column is newer than the mapping, so that future rows may have been parked before.
     pub(crate) fn has_later_due_column(&self) -> bool {
         self.column(Field::AvailableAt).and_then(|index| self.names.of(index)).is_some_and(|column| column.is_new)
