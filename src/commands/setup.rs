@@ -242,14 +242,7 @@ impl Setup<'_> {
         self.print_stored_settings(outbox)?;
         self.close_tables(outbox).await?;
         self.warn_about_side_effects(outbox).await?;
-        match self.args.shards {
-            Some(count) => self.reshard(outbox, count).await?,
-            None => self.each_shard(outbox).await?,
-        }
-        self.abandon_take_over(outbox).await?;
-        self.install(outbox).await?;
-        self.prepare_waiting_rows(outbox).await?;
-        self.apply_scheduled(outbox, &scheduled).await?;
+        self.create_slots_and_objects(outbox, &scheduled).await?;
         self.review_scheduled_table(outbox).await?;
         if self.args.failover {
             self.enable_failover(outbox).await?;

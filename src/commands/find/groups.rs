@@ -67,7 +67,7 @@ impl fmt::Display for GroupReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "group {} ", self.name)?;
         match self.records_behind.map(|behind| counted(behind, "record")) {
-            Some(behind) if self.has_read => write!(f, "has read it: {behind} behind")?,
+            Some(behind) if self.has_read => write!(f, "has read it, and is now {behind} behind")?,
             Some(behind) => write!(f, "has not read it: {behind} behind")?,
             None => write!(f, "has not read it: it has committed no offset in this partition")?,
         }

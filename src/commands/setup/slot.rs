@@ -1,5 +1,6 @@
 //! Creates the replication slot.
 
+use super::scheduled::ScheduledPlan;
 use super::{APPLICATION_NAME, Setup, first_rows};
 use crate::config::Outbox;
 use crate::database::catalog::server::{self, ServerFacts};
@@ -7,12 +8,29 @@ use crate::database::catalog::{Inspection, TableFacts, slot};
 use crate::database::rows::reader::TableReader;
 use crate::database::slot_admin::{CREATION_TIMEOUT, wait_for_creation};
 use crate::database::state::pre_slot_rows::SlotCreationSnapshot;
-use crate::failure::{Failure, Fallible};
+use crate::failure::{Failure, FailureKind, Fallible};
 use crate::names::quote_ident;
 use crate::postgres::{Client, Connector};
 use crate::units::Lsn;
 
 impl Setup<'_> {
+    /// An owner who may not create a slot still creates the objects that follow it, because the relay's role cannot.
+    pub(super) async fn create_slots_and_objects(&mut self, outbox: &Outbox, scheduled: &ScheduledPlan) -> Fallible {
+        let slots = match self.args.shards {
+            Some(count) => self.reshard(outbox, count).await,
+            None => self.each_shard(outbox).await,
+        };
+        match &slots {
+            Ok(()) => self.abandon_take_over(outbox).await?,
+            Err(error) if error.cause::<slot::SlotError>().is_some() && error.kind() == FailureKind::NotPermitted => {}
+            Err(_) => return slots,
+        }
+        self.install(outbox).await?;
+        self.prepare_waiting_rows(outbox).await?;
+        self.apply_scheduled(outbox, scheduled).await?;
+        slots
+    }
+
     /// Creates the slot if necessary. If it creates the slot and can identify the older rows, it returns them.
     pub(super) async fn ensure_slot(
         &mut self,

@@ -110,7 +110,7 @@ fn an_event_is_followed_to_its_consumer() {
     commit(1);
     consumer.subscribe(&[&outbox.name]).unwrap();
     wait_for(seconds(60), "the consumer to join", || consumer.poll(seconds(1)).is_some_and(|it| it.is_ok()));
-    assert!(find().contains("group warehouse has read it: 2 records behind, and 1 member is active"));
+    assert!(find().contains("group warehouse has read it, and is now 2 records behind, and 1 member is active"));
     let second = outbox.run(&format!("find --key 2 --group {group} --json")).json();
     assert_eq!(second["groups"][0]["has_read"], false);
     assert_eq!((&second["groups"][0]["committed_offset"], second.get("payload")), (&Value::from(1), None));

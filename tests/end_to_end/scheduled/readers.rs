@@ -85,6 +85,23 @@ fn a_period_selects_the_rows_whose_creation_time_is_in_the_zone_of_the_due_colum
 }
 
 #[test]
+fn an_owner_who_may_not_create_the_slot_creates_all_that_waiting_rows_need() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamptz");
+    let (name, (relay, relay_url)) = (outbox.name.clone(), outbox.role(&postgres));
+    outbox.sql.execute(&format!(
+        "create role {name} login; alter database {name} owner to {name}; alter table outbox_messages owner to {name}"
+    ));
+    let refusal =
+        outbox.set("DATABASE_URL", &postgres.url_as(&name, &name)).refuses(&format!("setup --grants {relay}"), 77);
+    assert!(refusal.contains("Everything except the slot exists"), "{refusal}");
+    outbox.set("DATABASE_URL", &relay_url).run("setup");
+    outbox.sql.execute("insert into outbox_messages (payload, available_at) values ('a', now() + '1 day')");
+    outbox.catch_up();
+    assert_eq!(outbox.sql.number("select count(*) from walpost.waiting_rows"), 1);
+}
+
+#[test]
 fn the_dry_run_of_a_backfill_names_the_rows_in_a_back_off() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = outbox_with(&postgres, "timestamptz");
