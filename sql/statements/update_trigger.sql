@@ -30,6 +30,11 @@ SELECT EXISTS (SELECT FROM pg_publication WHERE pubname = $1::text AND (pubupdat
     WHERE database = current_database() AND plugin = 'pgoutput' AND NOT temporary AND slot_name <> $2::text
       AND slot_name::text NOT IN (SELECT slot_name FROM walpost.checkpoint))
 
+-- name: needs_own_schema
+-- Returns whether this role may create a function in the schema walpost, but not in the schema $1.
+SELECT coalesce(bool_and(has_schema_privilege(oid, 'CREATE') = (nspname = 'walpost')) AND count(*) = 2, false)
+FROM pg_namespace WHERE nspname IN ('walpost', $1::text)
+
 -- name: add_entry
 BEGIN IF lacks_entry THEN
     ALTER PUBLICATION publication_name ADD TABLE walpost.updated_rows;

@@ -418,8 +418,8 @@ impl Joining<'_> {
         if !self.table.postgres.update_trigger {
             return Ok(());
         }
-        let (session, step) =
-            (query::to(self.client, "create", "the trigger"), update_trigger::installation(&self.facts.table_name()));
+        let session = query::to(self.client, "create", "the trigger");
+        let step = update_trigger::installation_by(self.client, &self.facts.table_name()).await?;
         if session.batch(&format!("SAVEPOINT update_trigger; {} RELEASE update_trigger", step.sql)).await.is_err() {
             session.batch("ROLLBACK TO update_trigger; RELEASE update_trigger").await?;
         }

@@ -34,8 +34,9 @@ impl Setup<'_> {
         if missing.lacks_entry && !is_shared {
             steps.push(update_trigger::entry(&outbox.postgres.publication));
         }
-        let tables = catalog::tables_with_oids(self.client, &missing.tables).await?;
-        steps.extend(tables.iter().map(|table| update_trigger::installation(&table.table_name())));
+        for table in catalog::tables_with_oids(self.client, &missing.tables).await? {
+            steps.push(update_trigger::installation_by(self.client, &table.table_name()).await?);
+        }
         Ok((steps, is_shared))
     }
 

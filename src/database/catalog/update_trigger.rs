@@ -23,6 +23,16 @@ pub(crate) fn installation(table: &TableName) -> SetupStep {
     installation_with(table, &ring::part(table, "_report_update"))
 }
 
+/// Like [`installation`], but uses the schema `walpost` if the session's role may create the function only there.
+pub(crate) async fn installation_by(client: &Client, table: &TableName) -> Result<SetupStep, QueryError> {
+    let schema = table.schema.as_deref().unwrap_or_default();
+    if !query::read(client, WHAT).one::<bool>(statement!(update_trigger, needs_own_schema), &[&schema]).await? {
+        return Ok(installation(table));
+    }
+    let stem = TableName::qualified("walpost", &format!("{schema}_{}", table.name));
+    Ok(installation_with(table, &ring::part(&stem, "_report_update")))
+}
+
 /// Returns a step that can run repeatedly, and in another transaction. `function` is a quoted name.
 pub(crate) fn installation_with(table: &TableName, function: &str) -> SetupStep {
     let script = without_comments(FILE);

@@ -142,7 +142,8 @@ impl Recovery<'_> {
             && let Some(table) = database.table()
         {
             // The relay warns if this role may not install the trigger.
-            let _ = steps::attempt(&self.control, &update_trigger::installation(&table.table_name()), None).await;
+            let step = update_trigger::installation_by(&self.control, &table.table_name()).await?;
+            let _ = steps::attempt(&self.control, &step, None).await;
         }
         Ok(())
     }

@@ -25,9 +25,9 @@ fn a_skipped_or_locked_row_is_kept_and_holds_up_no_other_slow() {
              from (values ('a', 'locked'), ('b', 'skipped'), ('b', 'sound')) events (key, payload);
              create function skip() returns trigger language plpgsql
                  as $$ begin return case when new.payload <> 'skipped' then new end; end $$;
-             create trigger skips before insert on outbox_messages for each row execute function skip();
-             update {table} set available_at = now() - interval '1 s'"
+             create trigger skips before insert on outbox_messages for each row execute function skip()"
         ));
+        outbox.sql.execute(&format!("update {table} set available_at = now() - interval '1 s'"));
         let application = postgres.sql(&outbox.name);
         application.execute("begin; select from orders where id = 'a' for update");
         outbox.catch_up();
