@@ -3,6 +3,8 @@
 json_build_object(
     'created_ms', CASE WHEN isfinite(row_created_at) THEN (extract(epoch FROM row_created_at) * 1000)::int8 END,
     'local_created_ms', CASE WHEN isfinite(row_local_time) THEN (extract(epoch FROM row_local_time) * 1000)::int8 END,
+    'application_created_ms',
+    CASE WHEN isfinite(row_application_time) THEN (extract(epoch FROM row_application_time) * 1000)::int8 END,
     'id', row_id::text, 'is_marked', row_mark IS NOT NULL, 'is_passed', (row_passes) IS TRUE,
     'is_before_slot', (row_before_slot) IS TRUE, 'is_before_interval', (row_before_interval) IS TRUE,
     'is_before_settings', (row_before_settings) IS NOT FALSE, 'waiting', row_entry, 'is_confirmed', row_confirmed,

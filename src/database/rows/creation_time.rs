@@ -32,10 +32,15 @@ fn without_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     column(table, mapping).filter(|it| matches!(it.value_type_oid, DATE | TIMESTAMP)).map(|it| quote_ident(&it.name))
 }
 
+/// Returns `columns.time_zone` as an SQL literal.
+fn application_zone(mapping: &Mapping) -> Option<String> {
+    mapping.time_zone().map(|zone| quote_literal(&format!(":{zone}")))
+}
+
 /// Converts a time with each zone in which the creation time may have been written, and returns the list of the results.
 fn in_each_zone(time: &str, mapping: &Mapping) -> String {
     let mut zones = vec!["'UTC'".to_owned(), DEFAULT_ZONE.to_owned()];
-    zones.extend(mapping.time_zone().map(|zone| quote_literal(&format!(":{zone}"))));
+    zones.extend(application_zone(mapping));
     Vec::from_iter(zones.iter().map(|zone| format!("({time}) AT TIME ZONE {zone}"))).join(", ")
 }
 
@@ -68,6 +73,12 @@ pub(crate) fn latest(table: &TableFacts, mapping: &Mapping) -> Option<String> {
 /// Returns an SQL expression for the creation time in the zone of the database, if it has no zone of its own.
 pub(crate) fn in_default_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
     without_zone(table, mapping).map(|time| format!("({time}::timestamp AT TIME ZONE {DEFAULT_ZONE})"))
+}
+
+/// Returns an SQL expression for the creation time in `columns.time_zone`, if it has no zone of its own.
+pub(crate) fn in_application_zone(table: &TableFacts, mapping: &Mapping) -> Option<String> {
+    let (time, zone) = (without_zone(table, mapping)?, application_zone(mapping)?);
+    Some(format!("({time}::timestamp AT TIME ZONE {zone})"))
 }
 
 /// Returns a condition that a row was created before the SQL expression `bound`, or `None` if rows have no time.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::unsent::UnsentKind;
-use crate::database::rows::creation_time::{created_at, in_default_zone};
+use crate::database::rows::creation_time::{created_at, in_application_zone, in_default_zone};
 use crate::database::rows::order;
 use crate::database::rows::scans::ScanKind;
 use crate::database::rows::selection::{self, StreamedColumn};
@@ -24,6 +24,8 @@ pub struct TableRowFacts {
     pub created_ms: Option<i64>,
     /// The creation time in the zone of the database, if its column has no zone.
     pub local_created_ms: Option<i64>,
+    /// The creation time in `columns.time_zone`, if its column has no zone.
+    pub application_created_ms: Option<i64>,
     pub id: Option<String>,
     pub is_marked: bool,
     /// Whether the publication would pass the row with its current values.
@@ -144,6 +146,7 @@ async fn facts_sql(client: &Client, outbox: &InspectedOutbox) -> Result<String, 
     let words = [
         ("row_created_at", &*created_at(table, mapping).unwrap_or_else(no_time)),
         ("row_local_time", &in_default_zone(table, mapping).unwrap_or_else(no_time)),
+        ("row_application_time", &in_application_zone(table, mapping).unwrap_or_else(no_time)),
         ("row_id", &mapping.sql(Field::Id).unwrap_or_else(|| "NULL".to_owned())),
         ("row_mark", mapping.mark().map_or("NULL", |mark| &mark.value)),
         ("row_passes", &outbox.passes()),

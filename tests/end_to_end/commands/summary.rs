@@ -76,7 +76,8 @@ fn the_events_of_deleted_rows_are_counted_from_their_records() {
 #[test]
 fn a_time_without_a_zone_makes_no_event_late_and_causes_no_routine_warning() {
     let postgres = Postgres::start_major(MAJOR);
-    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamp");
+    outbox.set("COLUMNS_TIME_ZONE", "America/St_Johns");
     outbox.sql.execute(&format!(
         "alter table outbox_messages alter created_at type timestamp;
          alter database {0} set timezone = 'America/Sao_Paulo'; alter database {0} set seq_page_cost = 10000",
@@ -85,10 +86,11 @@ fn a_time_without_a_zone_makes_no_event_late_and_causes_no_routine_warning() {
     outbox.run("setup");
     outbox.sql.execute(
         "insert into outbox_messages (payload, created_at) \
-         select zone, (now() + interval '50 s') at time zone zone from unnest(array['UTC', 'America/Sao_Paulo']) zone",
+         select zone, (now() + interval '50 s') at time zone zone \
+         from unnest(array['UTC', 'America/Sao_Paulo', 'America/St_Johns']) zone",
     );
     outbox.catch_up();
-    assert_eq!(summary(&outbox, "--since 1h"), json!({ "events": 2, "published": 2 }));
+    assert_eq!(summary(&outbox, "--since 1h"), json!({ "events": 3, "published": 3 }));
     for command in ["find --key k --since 1h", "find --since 1h"] {
         let output = outbox.run(command);
         assert!(!output.stderr.contains("warning"), "{output:?}");

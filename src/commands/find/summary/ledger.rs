@@ -17,6 +17,9 @@ use crate::units::human_count;
 /// The maximum number of events, which limits the memory.
 pub(super) const EVENTS_MAX: usize = 2_000_000;
 
+/// The offset of every time zone is a multiple of this.
+const QUARTER_HOUR_MS: i64 = 15 * 60_000;
+
 pub(super) fn too_many() -> String {
     format!("only {} events were counted; divide the period with --since and --until", human_count(EVENTS_MAX as u64))
 }
@@ -43,8 +46,9 @@ pub(super) struct RowEntry {
     fingerprint: Fingerprint,
     /// `None` if the delay cannot be measured.
     created_ms: Option<NonZeroI64>,
-    /// How much later the row was created if its time is not in UTC, but in the zone of the database.
-    zone_shift_minutes: i16,
+    /// How many quarters of an hour later the row was created if its time is not in UTC, but in the zone of the
+    /// database or in `columns.time_zone`.
+    zone_shifts: [i8; 2],
     not_before_seconds: u32,
     /// When the first record with the row's id has arrived.
     arrival_ms: Option<NonZeroI64>,
@@ -119,11 +123,14 @@ impl RowEntry {
         event.similar_record = Some(String::new());
         let fates = [if_complete, if_doubtful, event.fate(relay).0];
         let row = event.row.unwrap_or_default();
-        let zone_shift_ms = row.local_created_ms.zip(row.created_ms).map_or(0, |(local, utc)| local - utc);
+        let zone_shift = |local_ms: Option<i64>| {
+            let shift_ms = local_ms.zip(row.created_ms).map_or(0, |(local, utc)| local - utc);
+            i8::try_from(shift_ms / QUARTER_HOUR_MS).unwrap_or(0)
+        };
         RowEntry {
             fingerprint,
             created_ms: if has_send_time { row.created_ms.and_then(NonZeroI64::new) } else { None },
-            zone_shift_minutes: i16::try_from(zone_shift_ms / 60_000).unwrap_or(0),
+            zone_shifts: [row.local_created_ms, row.application_created_ms].map(zone_shift),
             not_before_seconds: u32::try_from(event.not_before_ms / 1_000).unwrap_or(0),
             arrival_ms: None,
             records: 0,
@@ -139,11 +146,11 @@ impl RowEntry {
         i64::from(self.not_before_seconds) * 1_000
     }
 
-    /// A time without a zone has two readings. This takes the later one that precedes the record.
+    /// A time without a zone has several readings. This takes the latest one that precedes the record.
     fn delay_ms(&self) -> Option<i64> {
         let in_utc = self.arrival_ms?.get() - self.created_ms?.get();
-        let delays = [in_utc, in_utc - i64::from(self.zone_shift_minutes) * 60_000];
-        delays.into_iter().filter(|delay| *delay > -CLOCK_ERROR_MS.0).min()
+        let in_other_zones = self.zone_shifts.map(|shift| in_utc - i64::from(shift) * QUARTER_HOUR_MS);
+        in_other_zones.into_iter().chain([in_utc]).filter(|delay| *delay > -CLOCK_ERROR_MS.0).min()
     }
 
     /// Also returns whether the search has left the fate open.
