@@ -59,11 +59,10 @@ impl Run<'_> {
     }
 
     pub fn interrupt(&mut self, how: Interruption, key: u64) {
+        // A script would not restore a row filter, which the entries of shards have too.
+        let is_filtered = self.history.has_row_filter || self.history.layout == Layout::Shards;
         let (cause, repair) = match how {
-            // The entries of shards have row filters, which a script would not restore.
-            Interruption::DropAndAdd if self.history.layout != Layout::Shards => {
-                ("drop table tenant_0.outbox", "add table tenant_0.outbox")
-            }
+            Interruption::DropAndAdd if !is_filtered => ("drop table tenant_0.outbox", "add table tenant_0.outbox"),
             _ => ("set (publish = '')", "set (publish = 'insert')"),
         };
         self.has_operator = true;

@@ -21,6 +21,8 @@ pub struct History {
     pub has_due_column: bool,
     /// Whether each table is a ring of partitions.
     pub is_ring: bool,
+    /// Whether `route.row_filter` omits the rows that their transaction withdraws.
+    pub has_row_filter: bool,
     pub steps: Vec<Step>,
 }
 
@@ -205,6 +207,7 @@ impl History {
             has_schedule: false,
             has_due_column: false,
             is_ring: false,
+            has_row_filter: seed % 7 < 3,
             steps,
         };
         // Marks renew commit timestamps, so `doctor` asks for a column in this case.

@@ -9,6 +9,7 @@ use kit::*;
 use super::history::{History, Layout, Obstacle, OrderFact, Step, Transaction};
 use super::ring;
 use super::scheduled::Ledger;
+use super::writers::WITHDRAWN;
 
 const HAS_PARKED: &str = "select count(*) > 0 from walpost.parked_messages where state = 'parked'";
 
@@ -98,6 +99,9 @@ impl Run<'_> {
             self.enlarge_table();
         }
         self.outbox.set("TABLE", name).set(cleanup.0, cleanup.1);
+        if self.history.has_row_filter {
+            self.outbox.set("ROUTE_ROW_FILTER", &format!("payload <> {WITHDRAWN}"));
+        }
         if self.history.has_schedule && layout == Layout::Tenants {
             self.create_table();
             let first = self.scheduling_outbox();

@@ -61,7 +61,7 @@ impl Run<'_> {
     /// Returns the condition for the outbox rows that are in Kafka at the end of a history.
     pub fn is_published(&self) -> String {
         let is_due = if self.history.has_due_column { format!("not {}", self.is_waiting()) } else { "true".to_owned() };
-        format!("payload !~ 'too_large' and {is_due}")
+        format!("payload !~ 'too_large|withdrawn' and {is_due}")
     }
 
     pub fn apply_to_schedule(&mut self, step: ScheduleStep) {

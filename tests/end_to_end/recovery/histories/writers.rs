@@ -14,6 +14,9 @@ const THINKING: Duration = Duration::from_millis(15);
 /// A writer fails if walpost keeps it waiting for this long.
 const BEGIN: &str = "begin; set local lock_timeout = '20s'";
 
+/// The payload that the row filter omits.
+pub const WITHDRAWN: &str = "'0 withdrawn placeholder'";
+
 /// Stops the writers, also when a step panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
@@ -55,20 +58,22 @@ impl Run<'_> {
     }
 
     /// Returns the statements that insert a placeholder, and complete it as an ORM does. Some transactions get so large
-    /// that Postgres streams them.
+    /// that Postgres streams them. With a row filter, an update first takes another placeholder out of it.
     pub fn completion(&self, table: usize, key: u64, number: u64) -> String {
         let placeholder = format!("'{number} placeholder'");
         let update = |payload: &str| {
             format!("update {}.outbox set payload = {payload} where payload = {placeholder}", self.schemas[table])
         };
         let filler = if number.is_multiple_of(4) { 100_000 } else { 0 };
+        let insertion = format!("{} {placeholder}", self.insertion(table, key));
+        let withdrawal =
+            if self.history.has_row_filter { format!("{insertion}; {};", update(WITHDRAWN)) } else { String::new() };
         format!(
-            "{} {placeholder}; do $$ begin
+            "{withdrawal} {insertion}; do $$ begin
                  begin {}; raise division_by_zero; exception when division_by_zero then null; end;
                  perform pg_logical_emit_message(true, 'filler', repeat('x', {filler}));
                  begin {}; exception when division_by_zero then null; end;
              end $$",
-            self.insertion(table, key),
             update("'0 undone placeholder'"),
             update(&format!("'{number}'"))
         )
