@@ -38,7 +38,7 @@ pub struct OutboxRow {
     pub kind: RowKind,
     /// The size of the payload.
     pub bytes: usize,
-    /// The epoch in which the server lost the row together with the end of its WAL.
+    /// The latest epoch that had begun when the server lost the row together with the end of its WAL.
     pub lost_in: Option<u64>,
     /// When other sessions begin to see the row, or `None` if it was lost before that.
     visible_at: Option<Instant>,

@@ -53,6 +53,8 @@ pub struct SimulatedPostgres {
     pub note: Option<RecoveryNote>,
     /// The checkpoint and its note before each change, with the end of the WAL at that time.
     past: Vec<(Lsn, Option<Checkpoint>, Option<RecoveryNote>)>,
+    /// The epoch of the checkpoint that was written last. Its session can outlive a loss of that checkpoint.
+    written_epoch: u64,
     pub fingerprint: u32,
     /// The highest position that was sent to any session.
     pub highest_sent: Lsn,
@@ -87,6 +89,7 @@ impl SimulatedPostgres {
             checkpoint: None,
             note: None,
             past: Vec::new(),
+            written_epoch: 0,
             fingerprint: 1,
             highest_sent: BEGINNING,
             unrecorded: Lsn::INVALID,
@@ -301,6 +304,7 @@ impl WorldState {
     /// Replaces the checkpoint and keeps its previous version.
     pub fn write_checkpoint(&mut self, checkpoint: Checkpoint) {
         let postgres = &mut self.postgres;
+        postgres.written_epoch = checkpoint.epoch.unsigned_abs();
         postgres.past.push((self.log.end, postgres.checkpoint.replace(checkpoint), postgres.note.clone()));
         if !self.is_log_held() {
             self.log.grow(CHECKPOINT_BYTES);
@@ -356,7 +360,7 @@ impl WorldState {
 
     /// Discards the WAL after `end`, and reverts the slot and the tables accordingly.
     pub fn lose_log(&mut self, end: Lsn, new_timeline: bool) {
-        let epoch = self.postgres.epoch();
+        let epoch = self.postgres.written_epoch;
         self.note(|| format!("Postgres: the WAL after {end} is lost"));
         self.log.lose(end, epoch);
         self.revert_parked_table(end);
