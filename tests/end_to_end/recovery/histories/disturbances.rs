@@ -37,8 +37,13 @@ impl Run<'_> {
         if matches!(self.history.order, OrderFact::CommitTimestamp) || self.has_discarded {
             return;
         }
-        let schema = &self.schemas[table];
-        self.outbox.sql.execute(&format!("alter table {schema}.outbox alter payload type text using payload || ''"));
+        // Postgres refuses to change the type of a column that a row filter reads.
+        let action = if self.history.has_row_filter {
+            format!("add c{} float default random()", unique())
+        } else {
+            "alter payload type text using payload || ''".to_owned()
+        };
+        self.outbox.sql.execute(&format!("alter table {}.outbox {action}", self.schemas[table]));
     }
 
     pub fn publish_foreign_table(&mut self, is_like_outbox: bool) {

@@ -16,6 +16,8 @@ const BEGIN: &str = "begin; set local lock_timeout = '20s'";
 
 /// The payload that the row filter omits.
 pub const WITHDRAWN: &str = "'0 withdrawn placeholder'";
+/// Such rows stay in the table, so they have a key that no history replays.
+const WITHDRAWN_KEY: u64 = 9;
 
 /// Stops the writers, also when a step panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
@@ -65,15 +67,18 @@ impl Run<'_> {
             format!("update {}.outbox set payload = {payload} where payload = {placeholder}", self.schemas[table])
         };
         let filler = if number.is_multiple_of(4) { 100_000 } else { 0 };
-        let insertion = format!("{} {placeholder}", self.insertion(table, key));
-        let withdrawal =
-            if self.history.has_row_filter { format!("{insertion}; {};", update(WITHDRAWN)) } else { String::new() };
+        let withdrawal = if self.history.has_row_filter {
+            format!("{} {placeholder}; {};", self.insertion(table, WITHDRAWN_KEY), update(WITHDRAWN))
+        } else {
+            String::new()
+        };
         format!(
-            "{withdrawal} {insertion}; do $$ begin
+            "{withdrawal} {} {placeholder}; do $$ begin
                  begin {}; raise division_by_zero; exception when division_by_zero then null; end;
                  perform pg_logical_emit_message(true, 'filler', repeat('x', {filler}));
                  begin {}; exception when division_by_zero then null; end;
              end $$",
+            self.insertion(table, key),
             update("'0 undone placeholder'"),
             update(&format!("'{number}'"))
         )
