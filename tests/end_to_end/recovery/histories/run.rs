@@ -222,7 +222,9 @@ impl Run<'_> {
         let obstacle = if self.has_operator { Obstacle::None } else { obstacle };
         let migration = self.postgres.sql(&self.outbox.name);
         // A parked message among the rows of a gap can be parked twice, as the manual says.
-        let may_mismatch = self.history.layout == Layout::Tenants && self.too_large.is_none();
+        // After a rename that walpost cannot follow, the row filter differs from its setting, so no relay starts.
+        let may_mismatch =
+            self.history.layout == Layout::Tenants && self.too_large.is_none() && !self.history.has_row_filter;
         let mismatch = unfollowed_rename("tenant_0.outbox", "payload", "old");
         let (cause, repair) = match obstacle {
             Obstacle::Locked => ("begin; lock tenant_0.outbox", "commit"),
