@@ -30,7 +30,7 @@ use crate::relay::repeated_failure::RepeatedFailure;
 use crate::relay::start::{SessionStarter, SetupHook, StartBlocked};
 use crate::shutdown::Shutdown;
 use crate::status::{ConnectionStatus, LeaderStatus, State, Target, Telemetry, TopicMetrics};
-use crate::stream::session::finishing::PATIENCE;
+use crate::stream::session::ending::PATIENCE;
 use crate::stream::session::{self, DrainResult, Session, SessionContext, SessionEnd, SessionError};
 use crate::units::{Lsn, counted};
 

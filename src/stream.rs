@@ -2,10 +2,10 @@
 //! feature and contains no SQL. Whatever it needs from a database goes through [`control`].
 //!
 //! ```text
-//!  WAL ──▶ session ──▶ publisher ──▶ window ──▶ Kafka
-//!   ▲                                  │ delivery reports
-//!   │                                  ▼
-//!   └──── control ◀── checkpoint_tracker ◀── ack
+//!  WAL ──▶ session ──▶ fate ──▶ publisher ──▶ window ──▶ Kafka
+//!   ▲                                           │ delivery reports
+//!   │                                           ▼
+//!   └──── control ◀── checkpoint_tracker ◀──── ack
 //!  confirm    record first                  watermark
 //! ```
 //!
@@ -14,9 +14,9 @@
 //! | Role | Files |
 //! | --- | --- |
 //! | Read | `session.rs`, `session/reading.rs`, `session/pause.rs` |
-//! | Publish | `publisher.rs`, `window.rs` |
+//! | Publish | `fate.rs`, `publisher.rs`, `window.rs` |
 //! | Decide what may be confirmed | `ack.rs`, `checkpoint_tracker.rs` |
-//! | Record it first | `control.rs`, `control/worker.rs`, `control/database.rs` |
+//! | Record it first | `control.rs`, `control/worker.rs` |
 //!
 //! A position is confirmed to Postgres when every row before it is *settled* and the position has been committed to
 //! `walpost.checkpoint`. A row is settled when Kafka has acknowledged its record, when it has been committed to a table of
@@ -26,7 +26,9 @@
 pub mod ack;
 mod checkpoint_tracker;
 pub mod control;
+pub(crate) mod fate;
 pub(crate) mod publisher;
 pub mod session;
+mod transaction_ids;
 pub mod visibility;
 pub mod window;

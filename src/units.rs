@@ -18,6 +18,18 @@ impl Lsn {
     }
 }
 
+/// The position of a row within one WAL history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct StreamPosition {
+    pub commit_lsn: Lsn,
+    pub ordinal: u32,
+}
+
+impl StreamPosition {
+    /// A position after that of every row.
+    pub const LAST: StreamPosition = StreamPosition { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
+}
+
 impl fmt::Display for Lsn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:X}/{:X}", self.0 >> 32, self.0 as u32)

@@ -26,9 +26,9 @@ use tokio::time::Instant;
 
 use crate::kafka::Ticket;
 use crate::parking::messages::ParkedSize;
-use crate::parking::queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues, StreamPosition};
+use crate::parking::queues::{OrderingScope, ParkedLimits, ParkedMessage, ParkedQueues};
 use crate::parking::waiting_rows::WaitingRow;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 /// The limits of one statement. The first message of a batch is always included.
 const BATCH_MESSAGES: usize = 1_000;

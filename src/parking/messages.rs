@@ -9,13 +9,13 @@ use crate::database::state::receipts::ReceiptStore;
 use crate::message::identity::RowIdentity;
 use crate::message::router::Header;
 use crate::parking::queues::{
-    OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition, headers_from_json, headers_to_json,
+    OrderingScope, ParkedMessage, ParkedRow, ParkingCause, headers_from_json, headers_to_json,
 };
 use crate::parking::waiting_rows::WaitingRow;
 use crate::postgres::query::{self, ErrorLabelingClient, FromRow, Params};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::sql::fill;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 pub(crate) mod in_table;
 pub(crate) mod left_behind;
@@ -88,6 +88,11 @@ impl ActionableMessage {
     pub fn waiting_since(&self) -> SystemTime {
         let committed_ms = self.row.as_ref().and_then(|row| row.details()?.committed_ms);
         committed_ms.and_then(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms))).unwrap_or(self.parked_at)
+    }
+
+    /// Returns whether another connection has parked messages behind this one, as it does when it closes a gap.
+    pub(crate) fn precedes_uncounted_messages(&self) -> bool {
+        self.is_gap(crate::parking::gaps::CLOSED)
     }
 
     /// Returns whether this is a gap in the given state, which is `gaps::OPEN` or `gaps::CLOSED`.

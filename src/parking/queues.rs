@@ -16,9 +16,9 @@ use bytes::Bytes;
 pub use crate::config::ParkedLimits;
 use crate::database::encoding::parked::{TABLE_KEY, is_table_topic, table_topic};
 use crate::message::identity::RowIdentity;
-use crate::message::router::{Header, PositionToken, Record};
+use crate::message::router::{Header, Record};
 use crate::pgoutput::JsonColumnValue;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 pub mod reroute;
 pub mod reference;
@@ -53,22 +53,6 @@ impl OrderingScope {
 
     pub fn is_table(&self) -> bool {
         is_table_topic(&self.topic)
-    }
-}
-
-/// The position of a row within one WAL history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub struct StreamPosition {
-    pub commit_lsn: Lsn,
-    pub ordinal: u32,
-}
-
-impl StreamPosition {
-    /// A position after that of every parked message.
-    pub const LAST: StreamPosition = StreamPosition { commit_lsn: Lsn(u64::MAX), ordinal: u32::MAX };
-
-    pub fn token(self, epoch: u64) -> PositionToken {
-        PositionToken { epoch, commit_lsn: self.commit_lsn, ordinal: self.ordinal }
     }
 }
 

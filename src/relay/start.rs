@@ -48,7 +48,7 @@ use crate::relay::first_start::FirstStartGate;
 use crate::relay::resume_state::ResumeState;
 use crate::status::{LeaderStatus, State, Telemetry};
 use crate::stream::control::{ControlConnection, TableProblem};
-use crate::stream::session::ending::SessionGoal;
+use crate::stream::session::goal::SessionGoal;
 use crate::stream::session::protocol::PgoutputMode;
 use crate::stream::session::server_watch::APPLICATION_NAME;
 use crate::stream::session::{SessionCarryover, SessionStart};

@@ -13,8 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::SystemTime;
 
 use crate::kafka::Ticket;
-use crate::parking::queues::StreamPosition;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 mod remembered;
 

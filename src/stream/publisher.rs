@@ -1,5 +1,5 @@
-//! The common path to Kafka for streamed, parked, recovered, replayed and backfilled rows. A row becomes a record in
-//! the window, waits behind a parked message, or is handled by `on_poison` or `on_route_error`.
+//! The common path to Kafka for streamed, parked, recovered, replayed and backfilled rows. It carries out the [`Fate`] of
+//! each row, and knows which rows are settled.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,17 +11,18 @@ use crate::database::state::receipts::ReceiptOutcome;
 use crate::diagnosis::Diagnosis;
 use crate::kafka::{Delivery, KafkaSink, Ticket, TopicIndex};
 use crate::message::outbox::Mapping;
-use crate::message::router::{PublishOrSkip, Record, Router};
+use crate::message::router::{Record, Router};
 use crate::parking::buffer::ParkingBuffer;
-use crate::parking::queues::StreamPosition;
 use crate::parking::queues::reference::LargeRowReference;
-use crate::pgoutput::Row;
+use crate::parking::requests::ParkingRequest;
+use crate::pgoutput::{IgnoredChange, Row};
 use crate::stream::ack::DeliveredRows;
+use crate::stream::fate::{Fate, SkipCause};
 use crate::stream::publisher::parked_retries::ParkedRetries;
 use crate::stream::window::Window;
 use crate::stream::window::gate::RecordGate;
-use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
-use crate::units::Lsn;
+use crate::stream::window::receipts::ReceiptIssuer;
+use crate::units::{Lsn, StreamPosition};
 
 mod access;
 mod deferral;
@@ -44,21 +45,18 @@ pub(crate) use waiting::cannot_wait;
 /// The time after which a wait for a topic is reported. A shorter wait is normal while the topic is being created.
 pub(crate) const TOPIC_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Decides where each routed row goes, and applies the policies for rows that cannot be sent. It moves rows between
-/// three components: the [`Window`] has those on their way to Kafka, the [`ParkingBuffer`] has those on their way into
-/// `walpost.parked_messages`, and [`ParkedRetries`] takes them out of that table again.
+/// Moves rows between three components: the [`Window`] has those on their way to Kafka, the [`ParkingBuffer`] has those
+/// on their way into a table of walpost, and [`ParkedRetries`] takes parked messages out of their table again.
 ///
 /// A publisher never waits. Its caller runs a loop with these steps:
 ///
-/// 1. It calls [`Publisher::run_iteration`], which handles the delivery reports.
-/// 2. If it retries parked messages, it calls [`Publisher::retry_parked`], and passes the result of that request to
-///    [`Publisher::on_answer`].
-/// 3. While [`Publisher::can_send`] is true and the publisher has not [stopped](Publisher::stopped), it passes rows to
-///    [`Publisher::publish`], between [`Publisher::begin`] and [`Publisher::commit`].
-/// 4. It writes [`Publisher::next_parked_batch`] to the table, and then calls [`Publisher::on_parked`]. It does
-///    the same with [`Publisher::next_waiting_rows`].
-/// 5. It may confirm [`Publisher::confirmable`].
-/// 6. It waits until the sink wakes it, a row arrives, or [`Publisher::next_iteration`] is due.
+/// 1. It calls [`Publisher::handle_deliveries`], and [`Publisher::retry_parked`] if it retries parked messages.
+/// 2. While [`Publisher::can_send`] is true and the publisher has not [stopped](Publisher::stopped), it passes rows to
+///    [`Publisher::accept`], between [`Publisher::begin`] and [`Publisher::commit`].
+/// 3. It takes whatever the publisher needs from the database out of [`Publisher::poll_request`], and passes each
+///    result to [`Publisher::on_answer`].
+/// 4. It may confirm [`Publisher::confirmable`].
+/// 5. It waits until the sink wakes it, a row or an answer arrives, or [`Publisher::next_iteration`] is due.
 pub(crate) struct Publisher<'a, O> {
     outbox: &'a Outbox,
     router: &'a mut Router,
@@ -67,6 +65,8 @@ pub(crate) struct Publisher<'a, O> {
     window: Window<'a>,
     parking: ParkingBuffer,
     retries: ParkedRetries,
+    /// What the round of retries needs next, until [`Publisher::poll_request`] has returned it.
+    retry_request: Option<ParkingRequest>,
     /// The reason why no more rows are accepted in this session.
     stopped: Option<Diagnosis>,
     last_delivery: Instant,
@@ -94,6 +94,7 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
             window: Window::new(outbox.window, sink, confirmed),
             parking,
             retries: ParkedRetries::new(outbox.parked),
+            retry_request: None,
             stopped: None,
             last_delivery: Instant::now(),
             rows_settled: false,
@@ -111,20 +112,6 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     pub(crate) fn with_topic_gate(mut self, topic_gate: Option<Arc<dyn RecordGate>>) -> Self {
         self.window.topic_gate = topic_gate;
         self
-    }
-
-    pub(crate) fn update_receipts(&mut self, outbox: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
-        self.window.receipts.update(outbox, policies);
-    }
-
-    /// Notes that a column of a streamed row does not hold the id of the row's transaction.
-    pub(crate) fn note_other_id(&self, relation: u32, column: &str) {
-        self.window.receipts.note_other_id(relation, column);
-    }
-
-    /// Notes that a streamed row has a value in a column that was empty so far.
-    pub(crate) fn note_first_value(&self, table_oid: u32, column: String) {
-        self.window.receipts.note_first_value(table_oid, column);
     }
 
     /// Begins a transaction, to which all rows belong until [`Publisher::commit`].
@@ -153,21 +140,6 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         std::mem::take(&mut self.rows_settled)
     }
 
-    /// Returns the number of receipts that were dropped since the last call.
-    pub(crate) fn take_dropped_receipts(&mut self) -> u64 {
-        self.window.receipts.take_dropped()
-    }
-
-    /// Restarts the time since the last delivery, because no record is waiting for Kafka.
-    pub(crate) fn reset_stall_timer(&mut self, now: Instant) {
-        self.last_delivery = now;
-    }
-
-    /// Excludes a period in which the process did not run from the time since the last delivery.
-    pub(crate) fn discount_pause(&mut self, pause: Duration, now: Instant) {
-        self.last_delivery = now.min(self.last_delivery + pause);
-    }
-
     /// Releases the producer at the end of a session, and returns the rows that the next session need not publish.
     /// `on_late_delivery` receives the topic and size of each record that is acknowledged in the meantime.
     pub(crate) async fn release(
@@ -185,37 +157,42 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.window.tracker.into_remembered()
     }
 
-    pub(crate) fn into_parking(self) -> ParkingBuffer {
-        self.parking
+    /// Carries out the fate of a row. This may be called only while [`Publisher::can_send`] is true.
+    pub(crate) fn accept(&mut self, row: &Row, position: StreamPosition, fate: Fate, now: Instant) {
+        match fate {
+            Fate::Send(record, mapping) => self.send_row(row, mapping, position, record, now),
+            Fate::Wait(key, due) => self.list(key, due, position),
+            Fate::Park(cause) => self.park_new_row(row, position, cause),
+            Fate::Poison(poison, mapping) => self.on_poison(row, mapping, position, &poison, now),
+            Fate::Skip(cause) => self.skip(row, position, cause),
+            Fate::Stop(cause) => self.stop(cause),
+        }
     }
 
-    /// Accepts a row and its routing result. This may be called only while [`Publisher::can_send`] is true.
-    pub(crate) fn publish(
-        &mut self,
-        row: &Row,
-        mapping: &Mapping,
-        position: StreamPosition,
-        routed: Result<PublishOrSkip, Box<PoisonRow>>,
-        now: Instant,
-    ) {
-        match routed {
-            Ok(PublishOrSkip::Publish(record)) if self.follows_deferred(&record, position) => {
-                self.defer_behind(row, mapping, position, record)
+    fn send_row(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record, now: Instant) {
+        let ticket = self.window.admit(row, position);
+        self.remember_row(ticket, row, mapping);
+        self.observer.sent(ticket, &record);
+        self.send(ticket, record, now);
+        // A topic that Kafka is known to accept is not mistyped, so most rows need not be kept.
+        if self.may_defer() && !self.window.sink.has_working_topic(ticket) {
+            self.window.keep_copy(ticket, row);
+        }
+    }
+
+    /// A skipped row gets no ticket, so the watermark does not wait for it.
+    fn skip(&mut self, row: &Row, position: StreamPosition, cause: SkipCause) {
+        match cause {
+            SkipCause::Delivered => {
+                self.observer.skipped();
+                // The row is not checkpointed yet, and the checkpoint must not wait for a later row.
+                self.rows_settled = true;
             }
-            Ok(PublishOrSkip::Publish(record)) if self.is_key_blocked(&record, position) => {
-                self.park_behind(row, mapping, position, record)
-            }
-            Ok(PublishOrSkip::Publish(record)) => {
-                let ticket = self.window.admit(row, position);
-                self.remember_row(ticket, row, mapping);
-                self.observer.sent(ticket, &record);
-                self.send(ticket, record, now);
-                // A topic that Kafka is known to accept is not mistyped, so most rows need not be kept.
-                if self.may_defer() && !self.window.sink.has_working_topic(ticket) {
-                    self.window.keep_copy(ticket, row);
-                }
-            }
-            Ok(PublishOrSkip::Skip(reason)) => {
+            SkipCause::Foreign => self.observer.ignored("foreign_row"),
+            SkipCause::Moved => self.observer.ignored(IgnoredChange::Update.as_str()),
+            // These rows have a counter of their own.
+            SkipCause::Marked => {}
+            SkipCause::Settings(reason) => {
                 tracing::debug!(
                     reason = reason.as_str(),
                     token = self.mode.token_text(position),
@@ -224,13 +201,19 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
                 self.window.receipts.issue_without_ticket(row, ReceiptOutcome::Discarded);
                 self.observer.skipped();
             }
-            Err(poison) => self.on_poison(row, mapping, position, &poison, now),
         }
     }
 
-    fn is_key_blocked(&self, record: &Record, position: StreamPosition) -> bool {
-        let position = if self.mode.is_streamed() { position } else { StreamPosition::LAST };
-        self.parking.queues.holds(&record.topic, record.key.as_ref(), position)
+    /// Returns the next statement that the publisher needs. Its result must be passed to [`Publisher::on_answer`], which
+    /// settles the rows that the statement has committed.
+    pub(crate) fn poll_request(&mut self) -> Option<ParkingRequest> {
+        if let Some(request) = self.retry_request.take() {
+            return Some(request);
+        }
+        if let Some(batch) = self.next_parked_batch() {
+            return Some(ParkingRequest::Park(batch));
+        }
+        self.parking.next_waiting_rows().map(ParkingRequest::List)
     }
 
     /// Keeps what is needed in addition to the record if the row has to be parked.
@@ -254,8 +237,8 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         }
     }
 
-    /// Handles the sink's delivery reports.
-    pub(crate) fn run_iteration(&mut self, now: Instant) {
+    /// Settles the rows that Kafka has acknowledged, and applies the policies to those that it has rejected.
+    pub(crate) fn handle_deliveries(&mut self, now: Instant) {
         let mut deliveries = std::mem::take(&mut self.deliveries);
         self.window.sink.run_iteration(now, &mut deliveries);
         for delivery in deliveries.drain(..) {

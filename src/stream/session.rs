@@ -9,26 +9,27 @@
 //! The order of priority is fixed: shutdown, status updates to Postgres, delivery reports, events from the
 //! `ControlConnection`, timers, buffered frames, and finally the socket.
 //!
-//! `src/stream/session/pause.rs` lists the reasons for which the loop does not read from the stream.
+//! `src/stream/session/pause.rs` lists the reasons for which the loop does not read from the stream, and
+//! `src/stream/session/ending.rs` has everything that concerns its end.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::database::catalog::history::HistoryCheck;
 use crate::parking::buffer::ParkingBuffer;
-use crate::parking::requests::ParkingRequest;
 use crate::pgoutput::decoder::Decoder;
 use crate::postgres::StreamError;
 use crate::postgres::replication::protocol::StandbyStatusUpdate;
 use crate::postgres::replication::stream::{Listening, Stream, Transport};
 use crate::postgres::socket::Socket;
 use crate::shutdown::Shutdown;
-use crate::status::{Activity, Target, Telemetry, WarningKind};
+use crate::status::{Activity, Telemetry};
 use crate::stream::checkpoint_tracker::CheckpointTracker;
 use crate::stream::control::{
     ControlConnection, ControlConnectionEvent, ControlConnectionRequest, TransactionQuestion,
 };
+use crate::stream::fate::RowMapper;
 use crate::stream::publisher::{Publisher, PublisherMode};
 use crate::stream::session::protocol::PgoutputMode;
 use crate::stream::session::read_coalescer::ReadCoalescer;
@@ -38,13 +39,13 @@ use crate::test_channel::{self, TimedJob, Work};
 use crate::units::Lsn;
 
 mod events;
-pub(crate) mod finishing;
-mod handover;
+pub(crate) mod goal;
 mod lifecycle;
 pub(crate) mod metrics;
 mod pause;
 mod reading;
 mod reporter;
+mod reporting;
 mod switching;
 mod tables;
 pub(crate) mod condition;
@@ -55,14 +56,13 @@ mod read_state;
 pub(crate) mod server_watch;
 mod unread_events;
 
-use handover::{DeliveryDoubt, SlotHandover};
-use lifecycle::close_gracefully;
-pub use lifecycle::{DrainResult, SessionCarryover, SessionContext, SessionEnd, SessionError, SessionStart};
+pub use ending::{DrainResult, SessionCarryover, SessionEnd};
+pub use lifecycle::{SessionContext, SessionError, SessionStart};
 use metrics::PublishMetricsRecorder;
+use reporter::StateReporter;
 pub(crate) use reporter::show_update_problem;
-use reporter::{ReadProgress, StateReporter};
 pub use reporter::{show_slot, slot_status};
-pub(crate) use tables::row_mapper::RowMapper;
+pub(crate) use tables::Admission;
 pub use tables::{KnownTables, RowKind, StreamMappings};
 
 /// The working time after which the loop yields to the other tasks on its thread. Waiting does not count, because a yield
@@ -137,62 +137,12 @@ impl<'a, S: Transport> Session<'a, S> {
         }
     }
 
-    /// Runs until the session is over, then releases the producer.
+    /// Streams until the session is over, and returns what the next session inherits.
     pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
         self.report_parked();
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);
-        let Session { telemetry, stream, control, mut read_state, mut history, publisher, checkpoint_tracker, .. } =
-            self;
-        history.advance(read_state.read_to);
-        let confirmed = checkpoint_tracker.confirmed;
-        let recorded = checkpoint_tracker.recorded;
-        // Parked messages are in the server's WAL, too.
-        let received = stream.received().max(publisher.parking().flushed);
-        read_state.remembered.parked_until = read_state.remembered.parked_until.max(publisher.parking().flushed);
-        let handover = end.handover();
-        let has_unrecorded_parked = read_state.remembered.parked_until > recorded;
-        let mut reservation = None;
-        match handover.slot {
-            SlotHandover::Close => {
-                // The next holder must wait for requests in flight from both this relay and the previous holder.
-                let waited = read_state.quiet_until.is_none() || injected_bug!(SignsOffForTheLastHolder);
-                let is_quiet = publisher.sink().nothing_in_flight() && waited;
-                let sign_off = is_quiet || injected_bug!(SignsOffEarly);
-                close_gracefully(stream, confirmed, control, sign_off).await;
-            }
-            SlotHandover::Reserve => {
-                reservation = control.reserve_slot().await;
-                drop(stream);
-            }
-            SlotHandover::Drop => drop((stream, control)),
-        }
-        // The next session skips a row that is delivered now, so the row must be counted here.
-        let delivered = publisher
-            .release(|metrics, sink, topic, bytes| metrics.topic(topic, sink).published(1, bytes as u64))
-            .await;
-        telemetry.in_flight(0, 0);
-        telemetry.oldest_unconfirmed(None);
-        read_state.remembered.merge(delivered);
-        read_state.remembered.forget_below(confirmed);
-        let is_in_doubt = match handover.doubt {
-            DeliveryDoubt::None => false,
-            DeliveryDoubt::UnrecordedParked => has_unrecorded_parked,
-            DeliveryDoubt::All => true,
-        };
-        let remembered = if is_in_doubt { None } else { Some(read_state.remembered) };
-        let result = SessionCarryover {
-            confirmed,
-            received,
-            recorded,
-            remembered,
-            history,
-            history_changed: handover.history_changed,
-            progressed: checkpoint_tracker.has_progressed(),
-            parked_first: handover.parked_first,
-            fallback_until: self.fallback_until,
-            reservation,
-        };
-        (end, result)
+        let carryover = self.hand_over(&end).await;
+        (end, carryover)
     }
 
     async fn stream_rows(&mut self) -> Result<SessionEnd, SessionError> {
@@ -254,41 +204,37 @@ impl<'a, S: Transport> Session<'a, S> {
         let was_running = self.publisher.stopped().is_none();
         self.read_state.expire(now);
         self.coalescer.expire(now);
-        self.publisher.run_iteration(now);
-        if self.read_state.is_winding_down() {
-            self.publisher.make_way_for_next_session(now);
-        }
-        self.publisher.observer_mut().flush(SystemTime::now);
-        for reason in self.publisher.sink_mut().take_rebuilds() {
-            self.telemetry.metrics.retry(Target::Kafka, reason);
-        }
-        let (messages, bytes) = self.publisher.tracker().in_flight();
-        self.telemetry.in_flight(messages as u64, bytes as u64);
-        if let Some(request) = self.publisher.retry_parked(self.read_state.for_retries(), now) {
-            self.control.request(ControlConnectionRequest::Parking(request));
-        }
+        self.handle_deliveries(now);
+        self.publisher.retry_parked(self.read_state.for_retries(), now);
         let activity = self.read_frames(now)?;
         if activity != Activity::Work && self.read_state.is_between_transactions() {
             self.publisher.sink_mut().on_input_idle(now);
         }
-        if let Some((pause, committed)) = self.read_state.visibility.next_request(now) {
-            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause, committed)));
-        }
-        if was_running && self.publisher.stopped().is_some() {
-            self.report_state(now);
-        }
-        if let Some(batch) = self.publisher.next_parked_batch() {
-            self.control.request(ControlConnectionRequest::Parking(ParkingRequest::Park(batch)));
-        }
-        if let Some(rows) = self.publisher.next_waiting_rows() {
-            self.control.request(ControlConnectionRequest::Parking(ParkingRequest::List(rows)));
-        }
+        self.send_requests(now);
         self.checkpoint(now);
-        self.telemetry.record_iteration();
+        self.report_iteration(was_running, now);
         if let Some(reason) = self.publisher.sink().fault() {
             return Err(SessionError::Sink(reason.to_owned()));
         }
         Ok(activity)
+    }
+
+    fn handle_deliveries(&mut self, now: Instant) {
+        self.publisher.handle_deliveries(now);
+        if self.read_state.is_winding_down() {
+            self.publisher.make_way_for_next_session(now);
+        }
+        self.report_deliveries();
+    }
+
+    /// The answers arrive in [`Session::on_control`].
+    fn send_requests(&mut self, now: Instant) {
+        if let Some((pause, committed)) = self.read_state.visibility.next_request(now) {
+            self.control.request(ControlConnectionRequest::Ask(TransactionQuestion::Snapshot(pause, committed)));
+        }
+        while let Some(request) = self.publisher.poll_request() {
+            self.control.request(ControlConnectionRequest::Parking(request));
+        }
     }
 
     fn confirmable(&mut self) -> Lsn {
@@ -376,45 +322,5 @@ impl<'a, S: Transport> Session<'a, S> {
         self.server.on_status_sent(reply_requested, now);
         self.report_state(now);
         Ok(())
-    }
-
-    /// Handles a period of length `pause` in which the loop did not run. No delivery reports could be processed during
-    /// it, so it does not count as a stall.
-    fn on_suspended(&mut self, pause: Duration, now: Instant) {
-        tracing::warn!(
-            "walpost made no progress for {} s: the process was suspended, got no CPU time, or handled a very large \
-             row; Postgres closes the replication connection if such a pause exceeds wal_sender_timeout",
-            pause.as_secs()
-        );
-        self.publisher.discount_pause(pause, now);
-        self.reporter.discount(pause, now);
-    }
-
-    fn report_state(&mut self, now: Instant) {
-        self.telemetry.metrics.receipts_dropped.inc_by(self.publisher.take_dropped_receipts());
-        if self.checkpoint_tracker.has_progressed() {
-            self.reporter.unreadable = None;
-        }
-        let sink = self.publisher.sink_mut();
-        self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
-        let delays = sink.take_throttled();
-        let reason = sink.producer_reason();
-        self.telemetry.producers(sink.producer_count(), sink.is_direct(), reason, sink.is_throttled(), delays);
-        if let Some(shortage) = sink.connection_shortage(now) {
-            self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
-        }
-        let reading =
-            ReadProgress { pause: self.read_pause(), received: self.stream.received(), late_at: self.late_at };
-        self.reporter.report(self.telemetry, &self.publisher, &self.read_state, &self.server, reading);
-        let (is_connected, _) = self.publisher.sink().connection();
-        let deferred_need_kafka = self.publisher.has_deferred() && !is_connected;
-        if self.publisher.tracker().is_idle() && !deferred_need_kafka {
-            self.publisher.reset_stall_timer(now);
-        }
-    }
-
-    fn report_parked(&self) {
-        let queues = &self.publisher.parking().queues;
-        self.telemetry.parked(queues.messages(), queues.scopes() as u64);
     }
 }

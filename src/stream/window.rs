@@ -15,13 +15,12 @@ use crate::diagnosis::Diagnosis;
 use crate::kafka::sink::SinkBusy;
 use crate::kafka::{KafkaSink, Ticket};
 use crate::message::router::Record;
-use crate::parking::queues::StreamPosition;
 use crate::parking::queues::reference::{KEPT_BYTES_MAX, LargeRowReference};
 use crate::pgoutput::Row;
 use crate::stream::ack::{AckTracker, ROW_OVERHEAD};
 use crate::stream::window::gate::{GateDecision, RecordGate};
 use crate::stream::window::receipts::ReceiptIssuer;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 pub(crate) mod gate;
 pub mod receipts;

@@ -105,7 +105,7 @@ impl ParkedTable {
                 message.key = Some(key);
             }
         }
-        let mut heads: Vec<(OrderingScope, Option<walpost::parking::queues::StreamPosition>)> = Vec::new();
+        let mut heads: Vec<(OrderingScope, Option<walpost::units::StreamPosition>)> = Vec::new();
         for entry in &self.messages {
             let Some(scope) = entry.message.scope() else { continue };
             let position = entry.message.position;

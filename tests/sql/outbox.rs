@@ -15,9 +15,9 @@ use walpost::features::cleanup::cleaner::{self, Cleaner};
 use walpost::features::evidence::mode::CleanupMode;
 use walpost::message::receipt::{Receipt, ReceiptColumns};
 use walpost::parking::messages::{ParkedStore, RetryBatchResults};
-use walpost::parking::queues::{ParkedMessage, ParkingCause, StreamPosition};
+use walpost::parking::queues::{ParkedMessage, ParkingCause};
 use walpost::postgres::Connector;
-use walpost::units::Lsn;
+use walpost::units::{Lsn, StreamPosition};
 
 use super::database::*;
 

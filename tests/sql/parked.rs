@@ -6,8 +6,8 @@ use walpost::message::router::Header;
 use walpost::parking;
 use walpost::parking::messages::{ParkedAction, ParkedStore, RetryBatchResults};
 use walpost::parking::queues::reference::{self, ValueReference};
-use walpost::parking::queues::{OrderingScope, ParkedMessage, ParkedRow, ParkingCause, StreamPosition};
-use walpost::units::Lsn;
+use walpost::parking::queues::{OrderingScope, ParkedMessage, ParkedRow, ParkingCause};
+use walpost::units::{Lsn, StreamPosition};
 
 use super::database::*;
 

@@ -13,20 +13,21 @@ use crate::database::catalog;
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
 use crate::features::republish::PublishError;
 use crate::features::republish::copied_slot::{CopiedSlot, KEEP_ALIVE_EVERY, SlotSection};
+use crate::features::republish::driving::ParkingConnection;
 use crate::kafka::KafkaSink;
 use crate::message::router::{Router, TableReadingCommand};
 use crate::parking::buffer::ParkingBuffer;
 use crate::parking::messages::ParkedStore;
-use crate::parking::queues::StreamPosition;
 use crate::pgoutput::SourceEvent;
 use crate::postgres::{Client, QueryError};
 use crate::status::Telemetry;
+use crate::stream::fate::{RowMapper, RowOrigin};
 use crate::stream::publisher::{Publisher, PublisherMode, RowSource};
 use crate::stream::session::metrics::PublishMetricsRecorder;
-use crate::stream::session::{KnownTables, RowMapper, StreamPublisher, show_update_problem};
+use crate::stream::session::{KnownTables, StreamPublisher, show_update_problem};
 use crate::stream::window::gate::RecordGate;
 use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
-use crate::units::{Lsn, counted};
+use crate::units::{Lsn, StreamPosition, counted};
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
@@ -75,6 +76,8 @@ impl SlotPublisher<'_> {
             Publisher::new(outbox, &mut self.router, &mut self.sink, mode, metrics, parking, section.from)
                 .with_receipts(issuer)
                 .with_topic_gate(self.topic_gate.clone());
+        let mut connection = ParkingConnection::new(client, &self.parked);
+        connection.streamed_from = Some(outbox);
         let mut events = VecDeque::new();
         let mut next_row = StreamPosition::default();
         let mut saved = section.from;
@@ -82,7 +85,8 @@ impl SlotPublisher<'_> {
         let mut report_at = save_at + PROGRESS_EVERY;
         loop {
             let now = Instant::now();
-            publisher.step(now, Some((client, &self.parked)), |_| true).await?;
+            publisher.step(now)?;
+            publisher.store_rows(&mut connection).await?;
             publisher.observer_mut().flush(std::time::SystemTime::now);
             let uncommitted = publisher.parking().uncommitted();
             let is_open = |publisher: &StreamPublisher| publisher.can_send() && publisher.stopped().is_none();
@@ -101,7 +105,7 @@ impl SlotPublisher<'_> {
                         next_row = StreamPosition { commit_lsn: final_lsn, ordinal: first_ordinal };
                     }
                     SourceEvent::Row(row) => {
-                        mapper.publish(&row, next_row, &mut publisher, now);
+                        mapper.publish(&row, RowOrigin::Outbox, next_row, &mut publisher, now);
                         next_row.ordinal += 1;
                     }
                     SourceEvent::Skipped(positions) => next_row.ordinal += positions,

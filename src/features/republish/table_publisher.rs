@@ -17,6 +17,7 @@ use crate::database::rows::reader::{TableReader, TableRow};
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
 use crate::features::evidence::last_row::{self, LastRowWatch};
 use crate::features::republish::PublishError;
+use crate::features::republish::driving::ParkingConnection;
 use crate::kafka::KafkaSink;
 use crate::message::identity::RowKey;
 use crate::message::outbox::Field;
@@ -27,16 +28,16 @@ use crate::parking;
 use crate::parking::buffer::ParkingBuffer;
 use crate::parking::messages::ParkedStore;
 use crate::parking::messages::recognition::ParkedRows;
-use crate::parking::queues::{OrderingScope, ParkedQueues, ParkingCause, StreamPosition};
+use crate::parking::queues::{OrderingScope, ParkedQueues};
 use crate::pgoutput::Relation;
 use crate::postgres::query::QueryError;
 use crate::postgres::{Client, ConnectError};
 use crate::status::Telemetry;
-use crate::stream::publisher::cannot_wait;
-use crate::stream::publisher::{PoisonRow, Publisher, PublisherMode};
+use crate::stream::fate::{Fate, ParkCause, fate_of_routed};
+use crate::stream::publisher::{PoisonRow, Publisher, PublisherMode, cannot_wait};
 use crate::stream::window::gate::RecordGate;
 use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 mod counts;
 mod first_pass;
@@ -76,7 +77,7 @@ pub(crate) struct TablePublisher<'a> {
     pub topic_gate: Option<Arc<dyn RecordGate>>,
     /// The status of the relay that is recovering, or is publishing its first rows.
     pub telemetry: Option<&'a Telemetry>,
-    /// See [`ParkingCause::Deferred`].
+    /// See [`parking::queues::ParkingCause::Deferred`].
     pub defers_topics: bool,
     store: Option<(&'a Client, ParkedStore)>,
     receipts: Option<(&'a Client, ReceiptStore, Vec<Arc<ReceiptPolicy>>)>,
@@ -224,14 +225,15 @@ impl<'a> TablePublisher<'a> {
         loop {
             let now = Instant::now();
             let before = (publisher.observer().delivered, publisher.observer().delivered_bytes);
+            publisher.step(now)?;
             // Parked rows are written as late as possible, for large batches.
-            let is_read = reader.is_at_end();
-            let parks_now = |publisher: &Publisher<_>| {
-                let only_parked_are_left = is_read && publisher.waiting_for_kafka() == 0;
-                let blocks_reading = publisher.parking().full || !publisher.window_has_room();
-                only_parked_are_left || blocks_reading
-            };
-            publisher.step(now, self.store.as_ref().map(|(client, store)| (*client, store)), parks_now).await?;
+            let only_parked_are_left = reader.is_at_end() && publisher.waiting_for_kafka() == 0;
+            let blocks_reading = publisher.parking().full || !publisher.window_has_room();
+            if (only_parked_are_left || blocks_reading)
+                && let Some((client, store)) = &self.store
+            {
+                publisher.store_rows(&mut ParkingConnection::new(client, store)).await?;
+            }
             if let Some(Telemetry { metrics, .. }) = recovering_relay {
                 if let Some(mut latencies) = publisher.observer_mut().latencies.take() {
                     latencies.flush(metrics, publisher.sink());
@@ -320,15 +322,16 @@ impl<'a> TablePublisher<'a> {
         // Rows with equal ordinals keep the order in which they are inserted.
         self.next_row.ordinal = (position.ordinal + 1).min(u32::MAX - 1);
         let (router, queues, counts) = publisher.routing();
-        match self.prepare(read, layout, router, queues, counts) {
-            TableRowRouting::Routed(routed) => publisher.publish(&read.row, &layout.mapping, position, routed, now),
+        let fate = match self.prepare(read, layout, router, queues, counts) {
+            TableRowRouting::Routed(routed) => fate_of_routed(routed, &layout.mapping, position, publisher),
             TableRowRouting::WaitsWithTable { message_id } => {
-                publisher.park_with_table(&read.row, position, Some(&message_id), ParkingCause::Waiting)
+                Fate::Park(ParkCause::BehindTable { message_id: Some(message_id) })
             }
-            TableRowRouting::LacksReceipt { parked_as } => publisher.issue_parked_receipt(&read.row, parked_as),
-            TableRowRouting::NotDue(key, due) => publisher.list(key, due, position),
-            TableRowRouting::LeftOut => {}
-        }
+            TableRowRouting::NotDue(key, due) => Fate::Wait(key, due),
+            TableRowRouting::LacksReceipt { parked_as } => return publisher.issue_parked_receipt(&read.row, parked_as),
+            TableRowRouting::LeftOut => return,
+        };
+        publisher.accept(&read.row, position, fate, now);
     }
 
     /// Routes a row, and counts it if it is sent or left out.

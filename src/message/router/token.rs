@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 /// A record's position in the stream. Its text form, `{epoch:010}-{commit_lsn:016X}-{ordinal:08X}`, sorts in stream
 /// order.
@@ -17,6 +17,12 @@ pub struct PositionToken {
     pub commit_lsn: Lsn,
     /// The index of the row among the transaction's outbox rows, including skipped ones.
     pub ordinal: u32,
+}
+
+impl StreamPosition {
+    pub fn token(self, epoch: u64) -> PositionToken {
+        PositionToken { epoch, commit_lsn: self.commit_lsn, ordinal: self.ordinal }
+    }
 }
 
 /// The minimum number of digits of the epoch, which is enough for Unix seconds until the year 2286.

@@ -13,11 +13,11 @@ use super::{
 use crate::config::Outbox;
 use crate::message::router::Router;
 use crate::names::TableName;
-use crate::parking::queues::{OrderingScope, ParkedQueues, ParkedRow, StreamPosition, reroute};
+use crate::parking::queues::{OrderingScope, ParkedQueues, ParkedRow, reroute};
 use crate::pgoutput::Relation;
 use crate::postgres::query::{Params, typed};
 use crate::postgres::{Client, QueryError, SqlError};
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 /// The queues of a slot, and what their messages may need.
 pub struct LoadedQueues {

@@ -12,11 +12,11 @@ use super::{
     ActionableMessage, BATCH_BYTES, BATCH_MESSAGES, BY_INDEX, ParkedAction, ParkedStore, RetryBatchResults, in_table,
     position, read, within_scan,
 };
-use crate::parking::queues::{OrderingScope, ParkedMessage, ParkingCause, StreamPosition};
+use crate::parking::queues::{OrderingScope, ParkedMessage, ParkingCause};
 use crate::postgres::query::{FromRow, Params, within};
 use crate::postgres::{Client, QueryError, SqlError};
 use crate::sql::fill;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 /// Statistics can be lost, so all queues are searched at this interval regardless.
 const SEARCH_EVERY: Duration = Duration::from_secs(300);

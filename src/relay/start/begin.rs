@@ -32,7 +32,7 @@ use crate::relay::control::replication_check::ReplicationCheck;
 use crate::relay::control::status_writer::StatusWriter;
 use crate::relay::control::table_watch::TableWatch;
 use crate::relay::{control, development};
-use crate::stream::session::ending::SessionGoal;
+use crate::stream::session::goal::SessionGoal;
 use crate::stream::session::protocol::PgoutputMode;
 use crate::stream::session::{KnownTables, SessionStart};
 use crate::stream::window::receipts::{ReceiptIssuer, ReceiptPolicy};

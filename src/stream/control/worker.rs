@@ -14,8 +14,7 @@ use super::{ControlConnectionEvent as Event, ControlConnectionRequest as Request
 use crate::database::catalog::fingerprint::StoredFingerprint;
 use crate::database::catalog::{DatabaseIdentity, history};
 use crate::database::state::checkpoint::CheckpointOutcome;
-use crate::parking::gaps;
-use crate::parking::messages::RetryBatchResults;
+use crate::parking::messages::{ActionableMessage, RetryBatchResults};
 use crate::parking::queues::ParkedMessage;
 use crate::parking::requests::{ParkingAnswer, ParkingRequest};
 use crate::postgres::ErrorKind;
@@ -305,8 +304,7 @@ impl<D: ControlDatabase> ControlWorker<D> {
             },
             ParkingRequest::Find { skipped_topics } => {
                 let messages = self.database.resolved(connection, skipped_topics).await?;
-                if messages.iter().any(|message| message.is_gap(gaps::CLOSED)) {
-                    // Another connection has parked the rows of the gap.
+                if messages.iter().any(ActionableMessage::precedes_uncounted_messages) {
                     self.needs_recount = true;
                 }
                 Ok(ParkingAnswer::Found(messages))

@@ -1,4 +1,7 @@
-//! Read access to the publisher's state, and access to the components that its caller lends to it.
+//! Access to the publisher's state and to its components. Nothing here moves a row.
+
+use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -10,15 +13,11 @@ use crate::message::router::Router;
 use crate::parking::buffer::ParkingBuffer;
 use crate::parking::queues::ParkedQueues;
 use crate::stream::ack::AckTracker;
+use crate::stream::window::receipts::ReceiptPolicy;
 
 impl<'a, O> Publisher<'a, O> {
     pub(crate) fn outbox(&self) -> &'a Outbox {
         self.outbox
-    }
-
-    /// Returns whether the rows come from a slot, rather than from a table.
-    pub(crate) fn is_streamed(&self) -> bool {
-        self.mode.is_streamed()
     }
 
     pub(crate) fn tracker(&self) -> &AckTracker {
@@ -55,7 +54,7 @@ impl<'a, O> Publisher<'a, O> {
         self.window.can_send()
     }
 
-    /// Returns when [`Publisher::run_iteration`] is due even if the sink reports nothing.
+    /// Returns when [`Publisher::handle_deliveries`] is due even if the sink reports nothing.
     pub(crate) fn next_iteration(&self, now: Instant) -> Option<Instant> {
         self.window.next_iteration(now)
     }
@@ -84,5 +83,38 @@ impl<'a, O> Publisher<'a, O> {
     /// Borrows the three components that are needed to route and count a row before it is published.
     pub(crate) fn routing(&mut self) -> (&mut Router, &mut ParkedQueues, &mut O) {
         (&mut *self.router, &mut self.parking.queues, &mut self.observer)
+    }
+
+    pub(crate) fn update_receipts(&mut self, outbox: &Outbox, policies: Vec<Arc<ReceiptPolicy>>) {
+        self.window.receipts.update(outbox, policies);
+    }
+
+    /// Notes that a column of a streamed row does not hold the id of the row's transaction.
+    pub(crate) fn note_other_id(&self, relation: u32, column: &str) {
+        self.window.receipts.note_other_id(relation, column);
+    }
+
+    /// Notes that a streamed row has a value in a column that was empty so far.
+    pub(crate) fn note_first_value(&self, table_oid: u32, column: String) {
+        self.window.receipts.note_first_value(table_oid, column);
+    }
+
+    /// Returns the number of receipts that were dropped since the last call.
+    pub(crate) fn take_dropped_receipts(&mut self) -> u64 {
+        self.window.receipts.take_dropped()
+    }
+
+    /// Restarts the time since the last delivery, because no record is waiting for Kafka.
+    pub(crate) fn reset_stall_timer(&mut self, now: Instant) {
+        self.last_delivery = now;
+    }
+
+    /// Excludes a period in which the process did not run from the time since the last delivery.
+    pub(crate) fn discount_pause(&mut self, pause: Duration, now: Instant) {
+        self.last_delivery = now.min(self.last_delivery + pause);
+    }
+
+    pub(crate) fn into_parking(self) -> ParkingBuffer {
+        self.parking
     }
 }

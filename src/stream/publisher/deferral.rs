@@ -17,10 +17,11 @@ use crate::config::{OnPoison, OnRouteError};
 use crate::kafka::{BlockedTopic, Ticket};
 use crate::message::outbox::Mapping;
 use crate::message::router::Record;
+use crate::parking::queues::kept_bytes;
 use crate::parking::queues::reference::KEPT_BYTES_MAX;
-use crate::parking::queues::{StreamPosition, kept_bytes};
 use crate::pgoutput::Row;
 use crate::stream::publisher::TOPIC_PATIENCE;
+use crate::units::StreamPosition;
 
 /// A topic that is being created accepts records sooner, so its rows need not pass through the table.
 const DEFER_AFTER: Duration = Duration::from_secs(5);
@@ -118,7 +119,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
         }
     }
 
-    pub(super) fn follows_deferred(&self, record: &Record, position: StreamPosition) -> bool {
+    pub(in crate::stream) fn follows_deferred(&self, record: &Record, position: StreamPosition) -> bool {
         let is_deferred = self.mode.is_streamed() && self.parking.queues.defers(&record.topic, position);
         is_deferred && !injected_bug!(DefersOnlyTheSameKey)
     }

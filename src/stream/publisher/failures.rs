@@ -13,9 +13,10 @@ use crate::kafka::admin::commands::AdminCommands;
 use crate::kafka::refusal::without_broker_text;
 use crate::message::outbox::{Mapping, OutboxMessage, PoisonError, PoisonReason, row_json};
 use crate::message::router::Record;
-use crate::parking::queues::{ParkedLimits, ParkingCause, StreamPosition};
+use crate::parking::queues::{ParkedLimits, ParkingCause};
 use crate::pgoutput::Row;
 use crate::stream::publisher::{TOPIC_PATIENCE, dead_letter};
+use crate::units::StreamPosition;
 
 /// The target of the debug lines that have the contents of skipped messages.
 const SKIPPED: &str = "walpost::skipped";
@@ -221,7 +222,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Stops accepting rows. If this is called more than once, the first cause is reported.
-    pub(crate) fn stop(&mut self, cause: Diagnosis) {
+    pub(super) fn stop(&mut self, cause: Diagnosis) {
         self.stopped.get_or_insert(cause);
     }
 

@@ -1,7 +1,7 @@
 //! The callers of a publisher, which differ in where their rows come from and in how they wait for a topic.
 
 use crate::message::router::TableReadingCommand;
-use crate::parking::queues::StreamPosition;
+use crate::units::StreamPosition;
 
 /// The loop that drives a publisher.
 #[derive(Clone, Copy)]

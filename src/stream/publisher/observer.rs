@@ -15,6 +15,8 @@ pub(crate) trait PublishObserver {
     fn withdrawn(&mut self, _topic: &Arc<str>) {}
     fn failed(&mut self, _reason: &'static str) {}
     fn skipped(&mut self);
+    /// A streamed row is no event.
+    fn ignored(&mut self, _kind: &'static str) {}
     fn parked(&mut self, _: &ParkingCause) {}
     fn committed_as_parked(&mut self, _messages: u64) {}
     fn dead_lettered(&mut self) {}

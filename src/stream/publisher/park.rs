@@ -20,10 +20,11 @@ use crate::parking::queues::reference::{
     IdColumnAndValue, KEPT_BYTES_MAX, LargeRowReference, ValueReference, row_of_table_to_json, row_to_json,
 };
 use crate::parking::queues::{
-    OrderingScope, ParkedMessage, ParkedRow, ParkingCause, RecordDetails, SourceRow, StreamPosition, kept_bytes,
+    OrderingScope, ParkedMessage, ParkedRow, ParkingCause, RecordDetails, SourceRow, kept_bytes,
 };
 use crate::pgoutput::Row;
-use crate::units::Lsn;
+use crate::stream::fate::ParkCause;
+use crate::units::{Lsn, StreamPosition};
 
 /// The parking reason if a topic rejects every record. The others are in `PoisonReason` and `kafka::refusal`.
 const ROUTE: &str = "route";
@@ -139,8 +140,37 @@ impl<O: PublishObserver> Publisher<'_, O> {
         Some(ticket)
     }
 
+    pub(in crate::stream) fn is_key_blocked(&self, record: &Record, position: StreamPosition) -> bool {
+        let position = if self.mode.is_streamed() { position } else { StreamPosition::LAST };
+        self.parking.queues.holds(&record.topic, record.key.as_ref(), position)
+    }
+
+    pub(in crate::stream) fn is_table_blocked(&self, row: &Row, position: StreamPosition) -> bool {
+        if !self.parking.queues.has_tables() {
+            return false;
+        }
+        let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
+        self.parking.queues.holds(&topic, Some(&key), position)
+    }
+
+    pub(super) fn park_new_row(&mut self, row: &Row, position: StreamPosition, cause: ParkCause) {
+        match cause {
+            ParkCause::BehindKey(record, mapping) => self.park_behind(row, mapping, position, record),
+            ParkCause::BehindTopic(record, mapping) => self.defer_behind(row, mapping, position, record),
+            ParkCause::BehindTable { message_id } => {
+                self.park_with_table(row, position, message_id.as_deref(), ParkingCause::Waiting);
+            }
+            ParkCause::BadTable { message_id, problem } => {
+                let reason = PoisonReason::BadTable.as_str();
+                let state = ParkingCause::because(reason, &problem.to_string());
+                self.park_with_table(row, position, message_id.as_deref(), state);
+                self.observer.failed(reason);
+            }
+        }
+    }
+
     /// Parks a new record whose key is blocked.
-    pub(super) fn park_behind(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record) {
+    fn park_behind(&mut self, row: &Row, mapping: &Mapping, position: StreamPosition, record: Record) {
         let Some(ticket) = self.reserve(row, position, kept_bytes(record.value.as_ref())) else {
             return self.stop_full(&self.describe(&record));
         };
@@ -187,13 +217,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Parks a row in the queue of its whole table.
-    pub(crate) fn park_with_table(
-        &mut self,
-        row: &Row,
-        position: StreamPosition,
-        message_id: Option<&[u8]>,
-        state: ParkingCause,
-    ) {
+    fn park_with_table(&mut self, row: &Row, position: StreamPosition, message_id: Option<&[u8]>, state: ParkingCause) {
         let OrderingScope { topic, key } = OrderingScope::table(row.relation.oid);
         let description = format!("a row of {}.{}", row.relation.schema, row.relation.name);
         self.park_row((row, None), position, message_id, (Some(topic), Some(key)), state, &description);
@@ -267,11 +291,11 @@ impl<O: PublishObserver> Publisher<'_, O> {
         (tickets, true)
     }
 
-    /// Returns the next batch to write to the table. The caller then calls [`Publisher::on_parked`].
+    /// Returns the next batch to write to the table.
     ///
     /// A message waits while an earlier record of its topic and key is in flight. If that one were refused too, and the
     /// process died between the two commits, the later one could be retried first.
-    pub(crate) fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
+    pub(super) fn next_parked_batch(&mut self) -> Option<Vec<ParkedMessage>> {
         self.parking.next_batch(|ticket, message| {
             let must_wait = match message.scope() {
                 _ if message.state == ParkingCause::Waiting => false,
@@ -292,7 +316,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Stops before the batch, whose rows stay unsettled. No later batch is written.
-    pub(crate) fn on_not_parked(&mut self, objection: Diagnosis) {
+    pub(super) fn on_not_parked(&mut self, objection: Diagnosis) {
         if let Some(ticket) = self.parking.first_in_batch() {
             self.window.sink.freeze(ticket);
         }
@@ -302,7 +326,7 @@ impl<O: PublishObserver> Publisher<'_, O> {
     }
 
     /// Settles the rows of the batch that was committed.
-    pub(crate) fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) {
+    pub(super) fn on_parked(&mut self, added: ParkedSize, flushed: Lsn) {
         let tickets = self.parking.on_committed(added, flushed);
         self.observer.committed_as_parked(tickets.len() as u64);
         for ticket in tickets {

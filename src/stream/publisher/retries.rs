@@ -5,7 +5,7 @@ use tokio::time::Instant;
 use super::{PublishObserver, Publisher};
 use crate::kafka::BlockedTopic;
 use crate::parking::messages::ActionableMessage;
-use crate::parking::requests::{ParkingAnswer, ParkingRequest};
+use crate::parking::requests::ParkingAnswer;
 use crate::stream::publisher::parked_retries::{CurrentTables, RetryRecords, StreamState};
 
 impl<O: PublishObserver> Publisher<'_, O> {
@@ -42,17 +42,19 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.retries.awaited_topic(self.window.sink)
     }
 
-    /// Advances the round of retries. Returns what the caller must do for it.
-    pub(crate) fn retry_parked(&mut self, stream: StreamState, now: Instant) -> Option<ParkingRequest> {
+    /// Advances the round of retries. Retries precede new rows, so this is called before those are read.
+    pub(crate) fn retry_parked(&mut self, stream: StreamState, now: Instant) {
+        debug_assert!(self.retry_request.is_none(), "each iteration takes all requests");
         let is_stopped = self.stopped.is_some();
-        if let Some(request) = self.retries.next_request(stream, is_stopped, &mut self.window, &self.parking, now) {
-            return Some(request);
+        self.retry_request = self.retries.next_request(stream, is_stopped, &mut self.window, &self.parking, now);
+        if self.retry_request.is_some() || !stream.is_between_transactions {
+            return;
         }
-        while stream.is_between_transactions && self.window.can_send() {
-            let (ticket, record) = self.retries.next_record(&mut self.window, &self.parking.queues)?;
+        while self.window.can_send()
+            && let Some((ticket, record)) = self.retries.next_record(&mut self.window, &self.parking.queues)
+        {
             self.send(ticket, record, now);
         }
-        None
     }
 
     /// Handles the answer to a request. Returns whether a new session must begin with the parked messages, because the

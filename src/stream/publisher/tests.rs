@@ -7,8 +7,8 @@ use crate::kafka::mock_broker::MockBroker;
 use crate::message::outbox::{PoisonError, PoisonReason};
 use crate::message::router::TableReadingCommand;
 use crate::parking::queues::{ParkedQueues, ParkingCause};
-use crate::parking::requests::ParkingRequest;
 use crate::stream::ack::ROW_OVERHEAD;
+use crate::stream::fate::fate_of_routed;
 use crate::stream::publisher::parked_retries::StreamState;
 
 type TestPublisher<'a> = Publisher<'a, &'a mut RowCounts>;
@@ -45,7 +45,8 @@ fn publish(publisher: &mut TestPublisher<'_>, keys: &str) {
             false => Err(PoisonRow::unroutable(&message, PoisonError::new(PoisonReason::BadHeaders, "bad"))),
         };
         assert!(publisher.can_send());
-        publisher.publish(&row, &mapping, position, routed, Instant::now());
+        let fate = fate_of_routed(routed, &mapping, position, publisher);
+        publisher.accept(&row, position, fate, Instant::now());
     }
 }
 
@@ -87,8 +88,8 @@ fn without_space_for_a_whole_key_its_oldest_records_are_parked_and_the_publisher
             assert_eq!(parked(publisher), [(0, false), (1, true)]);
             assert!(publisher.parking.full && publisher.stopped.is_some());
             // The slot's previous holder may still delete messages, which only a new count reveals.
-            let request = publisher.retry_parked(StreamState::NO_STREAM, Instant::now());
-            assert!(matches!(request, Some(ParkingRequest::Count)));
+            publisher.retry_parked(StreamState::NO_STREAM, Instant::now());
+            assert!(matches!(publisher.poll_request(), Some(ParkingRequest::Count)));
         },
     );
 }

@@ -3,11 +3,10 @@
 use super::{PublishObserver, Publisher, PublisherMode};
 use crate::message::identity::RowKey;
 use crate::message::outbox::{Due, PoisonError, PoisonReason};
-use crate::parking::queues::StreamPosition;
 use crate::parking::waiting_rows::WaitingRow;
 use crate::pgoutput::Row;
 use crate::stream::ack::ROW_OVERHEAD;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 impl<O: PublishObserver> Publisher<'_, O> {
     /// Returns the key by which a row is found in its table.
@@ -15,21 +14,16 @@ impl<O: PublishObserver> Publisher<'_, O> {
         self.window.receipts.key(row)
     }
 
-    /// Accepts a row that must wait. This may be called only while [`Publisher::can_send`] is true.
-    pub(crate) fn list(&mut self, key: RowKey, due: Due, position: StreamPosition) {
+    /// Accepts a row that must wait.
+    pub(super) fn list(&mut self, key: RowKey, due: Due, position: StreamPosition) {
         let ticket = self.window.tracker.row(position.ordinal, ROW_OVERHEAD);
         self.window.sink.pass(ticket);
         let commit_lsn = matches!(self.mode, PublisherMode::Session { .. }).then_some(position.commit_lsn);
         self.parking.add_waiting(ticket, position.commit_lsn, WaitingRow { key, due, commit_lsn });
     }
 
-    /// Returns the next rows to write to `walpost.waiting_rows`. The caller then calls [`Publisher::on_listed`].
-    pub(crate) fn next_waiting_rows(&mut self) -> Option<Vec<WaitingRow>> {
-        self.parking.next_waiting_rows()
-    }
-
     /// Settles the rows that were listed before the position `flushed`.
-    pub(crate) fn on_listed(&mut self, flushed: Lsn) {
+    pub(super) fn on_listed(&mut self, flushed: Lsn) {
         for ticket in self.parking.on_listed(flushed) {
             self.window.tracker.delivered(ticket);
         }

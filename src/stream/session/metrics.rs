@@ -18,7 +18,7 @@ const FLUSH_AT: usize = 512;
 pub(crate) struct PublishMetricsRecorder<'a> {
     settings: &'a Settings,
     telemetry: &'a Telemetry,
-    pub(super) metrics: &'a Metrics,
+    pub(crate) metrics: &'a Metrics,
     silence: SilenceWatch,
     /// The metrics of each topic, indexed by [`TopicIndex`].
     topics: &'a mut Vec<TopicMetrics>,
@@ -110,6 +110,10 @@ impl PublishObserver for PublishMetricsRecorder<'_> {
 
     fn committed_as_parked(&mut self, messages: u64) {
         self.metrics.messages_parked.inc_by(messages);
+    }
+
+    fn ignored(&mut self, kind: &'static str) {
+        self.metrics.ignored(kind);
     }
 
     fn skipped(&mut self) {

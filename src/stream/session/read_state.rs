@@ -2,13 +2,13 @@
 
 use tokio::time::Instant;
 
-use crate::parking::queues::StreamPosition;
 use crate::pgoutput::Row;
 use crate::stream::ack::DeliveredRows;
 use crate::stream::publisher::parked_retries::StreamState;
-use crate::stream::session::ending::{Ending, SessionGoal};
+use crate::stream::session::ending::Ending;
+use crate::stream::session::goal::SessionGoal;
 use crate::stream::visibility::VisibilityWait;
-use crate::units::Lsn;
+use crate::units::{Lsn, StreamPosition};
 
 /// The read position of a session.
 #[derive(Default)]

@@ -10,7 +10,6 @@ use super::pause::ReadPause;
 use super::switching::CAUGHT_UP_WITHIN;
 use super::{RowKind, Session, SessionError, show_update_problem};
 use crate::names::TableName;
-use crate::parking::queues::StreamPosition;
 use crate::pgoutput::decoder::{DecodeError, Decoded, StreamedTransactionEnd, StreamingQuestion};
 use crate::pgoutput::{IgnoredChange, Row, SourceEvent};
 use crate::postgres::replication::protocol::Frame;
@@ -18,8 +17,10 @@ use crate::postgres::replication::stream::{Listening, Transport};
 use crate::postgres::{ServerError, StreamError};
 use crate::status::Activity;
 use crate::stream::control::{ControlConnectionRequest, TransactionQuestion};
+use crate::stream::fate::RowOrigin;
 use crate::stream::session::ending::Ending;
 use crate::stream::session::protocol::FallbackCause;
+use crate::units::StreamPosition;
 
 /// The maximum number of frames that the loop handles in one iteration, so that its other work is not delayed.
 const FRAMES_PER_ITERATION: usize = 512;
@@ -233,18 +234,13 @@ impl<S: Transport> Session<'_, S> {
             return Ok(());
         }
         self.read_state.next_row = Some(StreamPosition { ordinal: position.ordinal + 1, ..position });
-        let is_already_delivered = self.read_state.remembered.contains(position.commit_lsn, position.ordinal)
-            || known.precedes_take_over(&row.relation, position.commit_lsn);
-        if is_already_delivered {
-            self.telemetry.metrics.messages_skipped.inc();
-            // The row is not checkpointed yet, and the checkpoint must not wait for a later row.
-            self.checkpoint_tracker.on_rows_settled();
-        } else if kind == RowKind::Foreign {
-            self.mapper.skip_foreign(&row, position, &mut self.publisher);
+        let origin = if self.read_state.remembered.contains(position.commit_lsn, position.ordinal) {
+            RowOrigin::Delivered
         } else {
-            self.publisher.sink_mut().set_lag(self.server.lag().unwrap_or_default());
-            self.mapper.publish(&row, position, &mut self.publisher, now);
-        }
+            known.origin_of(&row.relation, kind, position.commit_lsn)
+        };
+        self.publisher.sink_mut().set_lag(self.server.lag().unwrap_or_default());
+        self.mapper.publish(&row, origin, position, &mut self.publisher, now);
         Ok(())
     }
 }

@@ -13,12 +13,12 @@ use crate::names::TableName;
 use crate::pgoutput::Relation;
 use crate::pgoutput::decoder::Partition;
 use crate::pgoutput::logical::MESSAGES_OID;
+use crate::stream::fate::RowOrigin;
 use crate::units::Lsn;
 
 mod mappings;
-pub(super) mod row_mapper;
-mod transaction_ids;
 
+pub(crate) use mappings::Admission;
 pub use mappings::StreamMappings;
 
 /// What the rows of a streamed relation are.
@@ -121,8 +121,16 @@ impl KnownTables {
         self
     }
 
+    /// Returns the origin of a row whose `kind` is decided, and that committed at this position.
+    pub(super) fn origin_of(&self, relation: &Relation, kind: RowKind, commit_lsn: Lsn) -> RowOrigin {
+        if self.precedes_take_over(relation, commit_lsn) {
+            return RowOrigin::Delivered;
+        }
+        if kind == RowKind::Foreign { RowOrigin::Foreign } else { RowOrigin::Outbox }
+    }
+
     /// Returns whether a row that committed at this position was published before its table was taken over.
-    pub(super) fn precedes_take_over(&self, relation: &Relation, commit_lsn: Lsn) -> bool {
+    fn precedes_take_over(&self, relation: &Relation, commit_lsn: Lsn) -> bool {
         let mut later = self.taken_over.iter().take_while(|(position, _)| commit_lsn < *position);
         later.any(|(_, oid)| self.table_of(relation).unwrap_or(relation.oid) == *oid)
     }

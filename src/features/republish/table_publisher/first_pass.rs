@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::{TablePublisher, ValidatedTable};
 use crate::database::rows::reader::{TableReader, TableRow};
 use crate::parking::messages::recognition::ParkedRows;
-use crate::parking::queues::StreamPosition;
 use crate::pgoutput::Relation;
 use crate::postgres::ConnectError;
+use crate::units::StreamPosition;
 
 impl TablePublisher<'_> {
     /// Opens the reader's cursor. If messages are parked, a first pass finds the row with which each queue begins,

@@ -1,7 +1,8 @@
 //! Each test asserts the order of the worker's operations, which are in lowercase, and of its events.
 
 use super::*;
-use crate::parking::queues::{ParkingCause, StreamPosition};
+use crate::parking::queues::ParkingCause;
+use crate::units::StreamPosition;
 
 mod scripted;
 

@@ -19,6 +19,7 @@ use crate::units::Lsn;
 /// The maximum number of cached mappings. Rows can alternate between this many relations without a mapping being
 /// rebuilt.
 const MAPPED_MAX: usize = 2 * TABLES_MAX;
+const ADMITTED: &str = "admitting a row makes its table the current one";
 const MARKS_WARNING_EVERY: Duration = Duration::from_secs(600);
 
 /// One definition of a table, with the mapping of its columns.
@@ -32,6 +33,16 @@ struct MappedTable {
     /// The OID of the relation's table, and the index and the name of each column that has had no value so far.
     table_oid: u32,
     empty_columns: Vec<(usize, String)>,
+}
+
+/// What the published mark of a streamed row means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Event,
+    /// An `UPDATE` has moved the row to another partition.
+    Moved,
+    /// `skip_marked_rows` excludes the row.
+    Marked,
 }
 
 /// The mappings of the relations in one stream.
@@ -84,14 +95,26 @@ impl StreamMappings {
 
     /// Returns the mapping of an event that has passed [`StreamMappings::renamed`], or None if its mark excludes it.
     /// Fails if the row's table does not match the settings.
-    #[inline]
     pub fn of(&mut self, row: &Row, commit_lsn: Lsn, router: &mut Router) -> Result<Option<&Mapping>, Diagnosis> {
+        let is_event = self.admit(row, commit_lsn, router)? == Admission::Event;
+        Ok(is_event.then(|| self.current()))
+    }
+
+    /// Returns the mapping of the row that was admitted last.
+    #[inline]
+    pub(crate) fn current(&self) -> &Mapping {
+        &self.current.as_deref().expect(ADMITTED).mapping
+    }
+
+    /// Like [`StreamMappings::of`], but leaves the mapping to [`StreamMappings::current`].
+    #[inline]
+    pub(crate) fn admit(&mut self, row: &Row, commit_lsn: Lsn, router: &mut Router) -> Result<Admission, Diagnosis> {
         if !self.is_current(row) {
             self.switch_to(&row.relation, commit_lsn, router)?;
             self.warn_of_restore(row);
         }
         self.watch_empty_columns(row);
-        let Some(MappedTable { mapping, mark, loaded_mark, .. }) = self.current.as_deref() else { return Ok(None) };
+        let MappedTable { mark, loaded_mark, .. } = self.current.as_deref().expect(ADMITTED);
         if mark.is_some_and(|mark| matches!(row.values.get(mark), Some(Value::Text(_)))) {
             // An UPDATE moved the row to this partition. It was already published when it was inserted.
             if !std::mem::replace(&mut self.warned_of_moves, true) {
@@ -103,7 +126,7 @@ impl StreamMappings {
                     row.relation.name
                 );
             }
-            return Ok(None);
+            return Ok(Admission::Moved);
         }
         if let Some((index, mark)) = loaded_mark
             && column_bytes(row, *index).is_some_and(|text| mark.is_set(text))
@@ -123,10 +146,10 @@ impl StreamMappings {
                 );
             }
             if self.known.outbox.skip_marked_rows {
-                return Ok(None);
+                return Ok(Admission::Marked);
             }
         }
-        Ok(Some(mapping))
+        Ok(Admission::Event)
     }
 
     /// Returns whether a row for which [`StreamMappings::of`] has failed is parked, given the effective `on_poison`.
