@@ -58,7 +58,7 @@ def create_roles(reader: Reader) -> tuple[str, str, str]:
 
 
 def print_migration(reader: Reader, kind: str, option: str) -> str:
-    """Writes walpost.sql as the production page does, but with another option for the ring. Returns the new database."""
+    """Writes walpost.sql as the production page does, with an additional option. Returns the new database."""
     owner, app, relay = (f"{reader.name}_{role}" for role in ["owner", "app", "relay"])
     database = reader.create_database()
     psql(database, f"ALTER DATABASE {urlsplit(database).path[1:]} OWNER TO {owner}")
@@ -70,7 +70,7 @@ def print_migration(reader: Reader, kind: str, option: str) -> str:
         "WALPOST_PRUNE_OLDER_THAN": "7d",
     }
     printing = PRINT_MIGRATION.text.replace("--grants relay", f"--grants {relay}").replace("TO app", f"TO {app}")
-    shell(reader, printing.replace("--partition-by ring", option))
+    shell(reader, printing.replace("--create-table", f"--create-table {option}"))
     return database
 
 

@@ -28,7 +28,7 @@ fn sql_in_the_documents_runs() {
 
 #[test]
 fn the_default_table_can_be_partitioned_as_documented_slow() {
-    let guide = fs::read_to_string(repository().join("docs/development/details.md")).expect("the guide");
+    let guide = fs::read_to_string(repository().join("docs/guides/schema-changes.md")).expect("the guide");
     let table = fs::read_to_string(repository().join("sql/001_outbox_table.sql")).expect("the default table");
     // Postgres 17 has changed how partitions treat identity columns.
     for major in [16, MAJOR] {
