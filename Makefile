@@ -23,7 +23,7 @@ nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(
 target = $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 # These targets run the binary under test.
-with_binary := all-on-servers quick-on-servers slow-on-servers direct-producer end-to-end library long patroni examples pictures combinations upgrade old-postgres torture
+with_binary := all-on-servers quick-on-servers slow-on-servers end-to-end library long patroni examples pictures combinations upgrade old-postgres torture
 $(with_binary): programs binary
 $(with_binary) packaging: export WALPOST_TEST_BINARY ?= $(target)/debug/walpost
 
@@ -32,7 +32,7 @@ SEED ?= $(shell date +%s)
 SEED := $(SEED)
 MINUTES ?= 10
 
-.PHONY: test-slow test-all first-pass second-pass all-on-servers quick-on-servers slow-on-servers direct-producer
+.PHONY: test-slow test-all all-on-servers quick-on-servers slow-on-servers
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## \(.*\)/  make \1|\2/p' Makefile | awk -F'|' '{ printf "%-18s %s\n", $$1, $$2 }'
@@ -97,26 +97,19 @@ test: test-deps programs ## the quick tests and the central guarantees, on real 
 	@$(submake) postgres quick-on-servers majors="$(quick_majors)"
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
-test-slow: test-deps programs ## the tests that `make test` omits, and those of Kafka again with the direct producer
+test-slow: test-deps programs ## the tests that `make test` omits
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	@$(submake) test-programs
 	WALPOST_SIM_FROM=$(quick_seeds) WALPOST_SIM_SEEDS=$(slow_seeds) $(cargo_test) --test simulation -- every_seed each_injected_bug
-	@$(submake) postgres slow-on-servers direct-producer majors="$(slow_majors)"
+	@$(submake) postgres slow-on-servers majors="$(slow_majors)"
 	@sort -u $(WALPOST_TEST_SKIPPED)
 
 # The tests on servers leave the cores idle whenever they wait for timers or for each other, so the others run beside them.
-# Most tests of the direct producer take turns, and the simulation uses the CPU time that they leave.
 test-all: test-deps programs ## the tests of `make test` and `make test-slow`, in less time than both
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)
 	@$(submake) test-programs
-	@$(submake) --keep-going first-pass second-pass
+	@scripts/side-by-side '$(submake) all-on-servers' '$(submake) --keep-going postgres tidy unit short-simulation jobs=2'
 	@sort -u $(WALPOST_TEST_SKIPPED)
-
-first-pass:
-	@scripts/side-by-side '$(submake) all-on-servers' '$(submake) --keep-going postgres tidy unit jobs=2'
-
-second-pass:
-	@scripts/side-by-side '$(submake) direct-producer' 'nice -n 19 $(submake) short-simulation'
 
 # One call builds all test programs, so that Cargo can keep every core busy.
 test-programs:
@@ -141,9 +134,6 @@ quick-on-servers:
 
 slow-on-servers:
 	$(on_servers) --profile quick --ignore-default-filter --filterset 'not default()'
-
-direct-producer:
-	WALPOST_TEST_PRODUCER=direct $(on_servers) --profile direct
 
 end-to-end: ## the end-to-end tests, or those whose name contains a string (only=kafka::outage)
 	@mkdir -p $(target) && : >$(WALPOST_TEST_SKIPPED)

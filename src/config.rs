@@ -57,7 +57,7 @@ pub use environment::Environment;
 pub use inferred::{InferredColumn, InferredMapping, NO_COLUMN, StoredColumnFacts};
 pub use known_columns::{KnownColumn, KnownColumns};
 pub use load::{CommandLineSettings, LoadedConfig, RequiredServers, load};
-pub use login::{TokenMethod, TokenSettings};
+pub use login::{OidcClient, TokenMethod, TokenSettings};
 pub use outbox::{Outbox, Table};
 pub use problem::{ConfigErrors, Problem, SettingSource};
 pub use record_settings::{
@@ -159,8 +159,6 @@ pub struct Kafka {
     /// The source of OAUTHBEARER tokens.
     pub token: TokenSettings,
     pub producer: ProducerKind,
-    /// The largest size of the pool of producers.
-    pub max_producers: usize,
 }
 
 impl Default for Kafka {
@@ -171,7 +169,6 @@ impl Default for Kafka {
             secret_files: BTreeMap::new(),
             token: TokenSettings::default(),
             producer: ProducerKind::Auto,
-            max_producers: 8,
         }
     }
 }
@@ -179,7 +176,7 @@ impl Default for Kafka {
 /// The client that publishes the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerKind {
-    /// librdkafka while its pool suffices, and then the direct producer.
+    /// librdkafka until its records queue, and then the direct producer.
     Auto,
     Librdkafka,
     /// walpost's own producer, which sends all ready partitions of a broker in one request.

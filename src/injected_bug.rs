@@ -42,10 +42,6 @@ bugs! {
     OvertakesItsTopic,
     /// A record overtakes earlier records that are waiting for its partition.
     OvertakesItsPartition,
-    /// A partition changes its producer while it has records in flight.
-    MovesAPartitionInFlight,
-    /// A producer does not open a partition that another producer has opened.
-    TrustsAnotherProducersOpening,
     /// A producer gets records before it has reached a broker.
     TrustsAnUnconnectedProducer,
     /// A producer gets records although it has reached another cluster.

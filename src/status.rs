@@ -52,8 +52,7 @@ pub use describe::{RemedyLine, facts, or_unknown, remedy_lines};
 pub use events::Events;
 pub use failover::{PhantomStatus, RecoveryStatus};
 pub use health::{
-    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
-    WalStatus,
+    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerStatus, ShardStatus, SlotStatus, State, Status, WalStatus,
 };
 pub use incidents::IncidentStatus;
 pub use json::json_text;
@@ -238,13 +237,13 @@ impl Telemetry {
         self.metrics.in_flight_bytes.set(bytes as i64);
     }
 
-    /// Reports the number and kind of the Kafka producers with the reason for that kind, whether a broker is throttling
-    /// them, and the delays that brokers have imposed since the last call.
-    pub fn producers(&self, count: usize, is_direct: bool, reason: &str, is_throttled: bool, delays: Duration) {
-        self.metrics.kafka_producers.set(count as i64);
+    /// Reports the kind of the Kafka producer with the reason for it, whether a broker is throttling it, and
+    /// the delays that brokers have imposed since the last call.
+    pub fn producer(&self, is_direct: bool, reason: &str, is_throttled: bool, delays: Duration) {
+        self.metrics.kafka_producers.set(1);
         self.metrics.kafka_throttled_seconds.inc_by(delays.as_secs_f64());
-        self.lock().status.producers = ProducerPoolStatus {
-            count: Some(count as u64),
+        self.lock().status.producers = ProducerStatus {
+            count: Some(1),
             direct: Some(is_direct),
             reason: Some(reason.to_owned()),
             throttled: Some(is_throttled),

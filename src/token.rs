@@ -13,6 +13,7 @@ use crate::diagnosis::Diagnosis;
 mod aws;
 mod external;
 mod format;
+mod oidc;
 
 /// The shortest time between two requests, and the interval at which a token file is read.
 pub(crate) const RENEWAL_MIN: Duration = Duration::from_secs(1);
@@ -147,6 +148,7 @@ impl TokenProvider {
         let token = match &self.method {
             TokenMethod::File(path) => external::from_file(path)?,
             TokenMethod::Command(words) => external::from_command(words)?,
+            TokenMethod::Oidc(client) => oidc::token(client)?,
             #[cfg(feature = "aws")]
             TokenMethod::AwsIam => aws::token(&self.audience)?,
             #[cfg(not(feature = "aws"))]

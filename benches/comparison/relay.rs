@@ -120,7 +120,7 @@ impl Relay {
         self.printed.lock().expect("no panic under this lock").clone()
     }
 
-    /// Returns the current size of the pool, if the peer is a build of walpost that has one.
+    /// Returns the number of Kafka producers, if the peer is a build of walpost.
     pub fn producers(&self) -> Option<f64> {
         let Program::Walpost(walpost) = &self.program else { return None };
         walpost.metric("walpost_kafka_producers", "")

@@ -25,6 +25,20 @@ pub enum TokenMethod {
     File(PathBuf),
     Command(Vec<Secret>),
     AwsIam,
+    /// Only the direct producer uses this method, because librdkafka's clients ask the endpoint themselves.
+    Oidc(Box<OidcClient>),
+}
+
+/// The properties with which `sasl.oauthbearer.method = oidc` requests a token for client credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OidcClient {
+    pub endpoint: Secret,
+    pub id: String,
+    pub secret: Secret,
+    pub scope: Option<String>,
+    /// A file or a directory with the CA certificates of the endpoint.
+    pub ca_location: Option<PathBuf>,
+    pub ca_pem: Option<String>,
 }
 
 impl TokenMethod {
@@ -34,6 +48,7 @@ impl TokenMethod {
             TokenMethod::File(_) => "token_file",
             TokenMethod::Command(_) => "token_command",
             TokenMethod::AwsIam => "aws_iam",
+            TokenMethod::Oidc(_) => "properties.sasl.oauthbearer.token.endpoint.url",
         }
     }
 }

@@ -261,16 +261,9 @@ pub static SETTINGS: &[Setting] = &[
         choice!(c => c.kafka.producer, ProducerKind { "auto" => Auto, "librdkafka" => Librdkafka, "direct" => Direct }),
         "The client that publishes the records. `librdkafka` sends a request for each partition. `direct` sends all \
          ready partitions of a broker in one request, but it supports fewer Kafka properties. `auto` begins with \
-         librdkafka, and switches when partitions keep waiting for its connections",
+         librdkafka, and switches as soon as records queue on its connections",
     )
     .default("auto"),
-    Setting::new(
-        "kafka.max_producers",
-        Kind::Integer { min: 1, max: 100, set: |c, value| c.kafka.max_producers = to_usize(value) },
-        "The maximum number of librdkafka producers for each slot. walpost adds producers when requests for replicated \
-         topics queue up on the existing ones. Each producer opens one connection to each broker",
-    )
-    .default("8"),
     topics::PREFIX,
     topics::CREATE,
     topics::CONFIG,

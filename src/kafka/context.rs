@@ -35,7 +35,7 @@ pub(crate) struct ReportingContext {
     is_event_hubs: bool,
     /// While new credentials are tried, this lowers the log level to debug. Errors are still reported.
     pub quiet: AtomicBool,
-    /// This silences the errors that a purge causes, and those of an additional producer that has no records yet.
+    /// This silences the errors that a purge causes.
     pub muted: AtomicBool,
     /// Whether the producer has reached a second cluster, whose acknowledgements do not count.
     pub has_changed_cluster: AtomicBool,

@@ -12,17 +12,19 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 
-use crate::config::kafka::{PROTOCOL, missing_protocol};
+use crate::config::kafka::{PROTOCOL, TOKEN_ENDPOINT, missing_protocol};
 use crate::config::{self, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::ffi::AsNativeClient;
 use crate::kafka::login::ConnectionDiagnoser;
+use crate::kafka::properties;
 
 mod bearer;
 mod files;
 mod rotation;
 
-use bearer::{BearerToken, BearerTokens, Subscription};
+pub(super) use bearer::BearerTokens;
+use bearer::{BearerToken, Subscription};
 pub(crate) use files::CredentialFiles;
 
 /// The current passwords, certificates and tokens for one set of Kafka settings.
@@ -83,7 +85,12 @@ impl Credentials {
             files: Mutex::new(Arc::new(CredentialFiles::read(&settings.kafka).unwrap_or_default())),
             version: AtomicU64::new(0),
             was_refused: AtomicBool::new(false),
-            tokens: BearerTokens::start(&settings.kafka)?,
+            tokens: settings
+                .kafka
+                .token
+                .method()
+                .map(|method| BearerTokens::start(method, &settings.kafka))
+                .transpose()?,
             certificate: Arc::default(),
         });
         credentials.note_certificate();
@@ -147,8 +154,25 @@ impl Credentials {
         *self.certificate.lock().unwrap_or_else(PoisonError::into_inner) = pem;
     }
 
+    /// Returns the tokens for a direct producer with these `properties`, if its login uses any.
+    pub(super) fn tokens_for(&self, properties: &ClientConfig) -> KafkaResult<Option<Arc<BearerTokens>>> {
+        if self.tokens.is_some() || properties.get("sasl.oauthbearer.method") != Some("oidc") {
+            return Ok(self.tokens.clone());
+        }
+        let get = |name| properties.get(name).unwrap_or_default();
+        let client = config::OidcClient {
+            endpoint: config::Secret::new(get(TOKEN_ENDPOINT)),
+            id: get("sasl.oauthbearer.client.id").to_owned(),
+            secret: config::Secret::new(get("sasl.oauthbearer.client.secret")),
+            scope: properties.get("sasl.oauthbearer.scope").map(str::to_owned),
+            ca_location: properties::token_endpoint_authorities(properties.get("https.ca.location")),
+            ca_pem: properties.get("https.ca.pem").map(str::to_owned),
+        };
+        BearerTokens::start(config::TokenMethod::Oidc(Box::new(client)), &self.settings).map(Some)
+    }
+
     /// Returns the latest token with its extensions, or `None` until the first request for one has ended.
-    pub(super) fn token(&self) -> Option<Result<BearerToken, Diagnosis>> {
+    fn token(&self) -> Option<Result<BearerToken, Diagnosis>> {
         self.tokens.as_ref()?.latest()
     }
 

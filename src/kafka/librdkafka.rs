@@ -18,7 +18,7 @@ use crate::kafka::cluster::{self, KnownCluster};
 use crate::kafka::context::ReportingContext;
 use crate::kafka::credentials::{AuthenticatedClient, Credentials};
 use crate::kafka::mailbox::Mailbox;
-use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
+use crate::kafka::properties::{self, ProducerFailureMode};
 use crate::kafka::refusal::OTHER_CLUSTER;
 use crate::kafka::timeouts::Timeouts;
 use crate::kafka::worker;
@@ -76,7 +76,6 @@ impl RunningProducer {
                 std::thread::sleep(RETRY_EVERY);
             }
         }
-        poller.producer().context().muted.store(false, Ordering::Relaxed);
         // SAFETY: `RunningProducer` drops the handles first.
         let topics = RefCell::new(unsafe { TopicHandles::of(client.native_ptr()) });
         Some(RunningProducer { topics, cluster_id: reached?, poller })
@@ -100,9 +99,6 @@ impl Producer {
         let credentials = Credentials::of(settings)?;
         let credentials_version = credentials.version();
         let context = ReportingContext::new(settings, &credentials, mailbox.clone(), generation);
-        // The relay is healthy even if an additional producer cannot connect.
-        let is_additional = kind.role() != PoolRole::First;
-        context.muted.store(is_additional, Ordering::Relaxed);
         let opener = credentials.clone();
         let mut create: Box<dyn FnOnce() -> KafkaResult<Poller> + Send> = Box::new(move || {
             opener.open(client_config, |client_config| {

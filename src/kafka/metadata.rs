@@ -110,8 +110,6 @@ impl TopicInfo {
 /// What a new client has found out about the topics with records in flight. The default means that no broker responded.
 #[derive(Debug, Default)]
 pub struct TopicHealthReport {
-    /// Whether a broker of the sink's cluster responded.
-    pub reachable: bool,
     /// Whether all topics exist and have leaders.
     pub healthy: bool,
     pub missing: Option<Arc<str>>,

@@ -1,7 +1,7 @@
 //! librdkafka's settings. Those that a guarantee depends on are set explicitly, each with its reason; `config` has
 //! checked that the user's properties do not contradict them.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rdkafka::ClientConfig;
@@ -23,14 +23,8 @@ const BATCH_SIZE: usize = 256_000;
 pub(super) const BATCH_RECORDS: usize = 10_000;
 /// The default `linger.ms`, which keeps the rows of a transaction together.
 const LINGER: Duration = Duration::from_millis(1);
-/// The default `linger.ms` in a backlog. The sink needs several milliseconds to pass on a large batch, and librdkafka
-/// would otherwise send its beginning alone.
-const BACKLOG_LINGER: Duration = Duration::from_millis(10);
 /// The requests in flight on a connection. Five is the maximum with idempotence, and the user may lower it.
 const REQUESTS_MAX: usize = 5;
-/// The requests in flight on a connection of an additional producer. The limit is lower, because a pool has many
-/// connections and each request in flight holds a copy of its records.
-const ADDITIONAL_REQUESTS_MAX: usize = 3;
 
 /// The `message.max.bytes` for Event Hubs, which closes the connection on a larger request without an error code. Such
 /// a record would be retried forever.
@@ -43,27 +37,9 @@ const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProducerFailureMode {
     /// The normal producer. A failed batch stops everything behind it, so that a retry never reorders records.
-    Gapless { batch_size: usize, role: PoolRole },
+    Gapless { batch_size: usize },
     /// A producer for one record at a time, which identifies a rejected record and stays usable afterwards.
     Isolating,
-}
-
-impl ProducerFailureMode {
-    pub(super) fn role(self) -> PoolRole {
-        match self {
-            ProducerFailureMode::Gapless { role, .. } => role,
-            ProducerFailureMode::Isolating => PoolRole::First,
-        }
-    }
-}
-
-/// The purpose of a producer in the pool.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PoolRole {
-    First,
-    Additional,
-    /// An additional producer that waits longer for a batch to be complete.
-    Backlog,
 }
 
 /// librdkafka rejects the settings, or cannot start.
@@ -93,8 +69,7 @@ pub fn parse(settings: &Settings) -> Result<(), InvalidKafkaSettings> {
 
 /// Validates the properties together, and the files that they name, with a client that has no broker to connect to.
 pub fn check(settings: &Settings) -> Result<(), InvalidKafkaSettings> {
-    let mut client =
-        producer(settings, ProducerFailureMode::Gapless { batch_size: batch_size(settings), role: PoolRole::First });
+    let mut client = producer(settings, ProducerFailureMode::Gapless { batch_size: batch_size(settings) });
     client.remove("bootstrap.servers");
     if client.get("sasl.mechanism") == Some("OAUTHBEARER") {
         // With this mechanism, the client would request a token immediately.
@@ -108,6 +83,14 @@ pub fn check(settings: &Settings) -> Result<(), InvalidKafkaSettings> {
 fn ca_variable() -> Option<String> {
     let variable = |name| std::env::var(name).ok().filter(|path| !path.is_empty());
     variable("SSL_CERT_FILE").or_else(|| variable("SSL_CERT_DIR"))
+}
+
+/// Returns the CA certificates that librdkafka trusts for a token endpoint, given the user's `https.ca.location`.
+pub(super) fn token_endpoint_authorities(configured: Option<&str>) -> Option<PathBuf> {
+    match configured.map(str::to_owned).or_else(ca_variable) {
+        Some(location) if location != "probe" => Some(location.into()),
+        _ => system_ca_bundle().map(Path::to_owned),
+    }
 }
 
 /// With a static OpenSSL, librdkafka uses the system's bundle and ignores the variables. The bundle stays trusted,
@@ -164,10 +147,10 @@ pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> Client
     defaults
         .set(REQUEST_PROPERTY, timeouts.replication.as_millis().to_string())
         .set(SOCKET_PROPERTY, timeouts.response.as_millis().to_string())
-        .set("linger.ms", linger(settings, kind.role()).as_millis().to_string())
-        .set(IN_FLIGHT, requests_in_flight(settings, kind.role()).to_string())
+        .set("linger.ms", linger(settings).as_millis().to_string())
+        .set(IN_FLIGHT, requests_in_flight(settings).to_string())
         .set("batch.num.messages", BATCH_RECORDS.to_string())
-        .set("message.max.bytes", default_request_bytes(settings).to_string())
+        .set("message.max.bytes", request_bytes(settings).to_string())
         .set("queue.buffering.max.messages", queue_messages.to_string())
         .set("queue.buffering.max.kbytes", queue_kbytes.to_string());
     let lookup = settings.kafka.properties.get("client.dns.lookup").map(|value| value.expose());
@@ -186,7 +169,7 @@ pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> Client
         // stalls.
         .set("message.timeout.ms", "0");
     match kind {
-        ProducerFailureMode::Gapless { batch_size, .. } => {
+        ProducerFailureMode::Gapless { batch_size } => {
             client.set("enable.gapless.guarantee", "true").set("batch.size", batch_size.to_string())
         }
         ProducerFailureMode::Isolating => client.set("enable.gapless.guarantee", "false").set("linger.ms", "0"),
@@ -194,9 +177,12 @@ pub(super) fn producer(settings: &Settings, kind: ProducerFailureMode) -> Client
     client
 }
 
-/// Returns the default `message.max.bytes`. librdkafka requires a limit, but the topic's should decide.
-pub(super) fn default_request_bytes(settings: &Settings) -> usize {
-    if settings.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs) { EVENT_HUBS_BYTES_MAX } else { 100_000_000 }
+/// Returns `message.max.bytes`. librdkafka requires a limit, but by default the topic's should decide.
+pub(super) fn request_bytes(settings: &Settings) -> usize {
+    let configured =
+        settings.kafka.properties.get("message.max.bytes").and_then(|value| value.expose().trim().parse().ok());
+    let is_event_hubs = settings.kafka.brokers.as_deref().is_some_and(kafka::is_event_hubs);
+    configured.unwrap_or(if is_event_hubs { EVENT_HUBS_BYTES_MAX } else { 100_000_000 })
 }
 
 pub(super) fn batch_size(settings: &Settings) -> usize {
@@ -209,16 +195,15 @@ pub(super) fn batch_size(settings: &Settings) -> usize {
 }
 
 /// Returns how long a producer waits for more records before it sends a batch.
-pub(super) fn linger(settings: &Settings, role: PoolRole) -> Duration {
-    let default = if role == PoolRole::Backlog { BACKLOG_LINGER } else { LINGER };
+pub(super) fn linger(settings: &Settings) -> Duration {
     let millis = settings.kafka.properties.get("linger.ms").and_then(|value| value.expose().trim().parse::<f64>().ok());
-    millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1000.0).ok()).unwrap_or(default)
+    millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1000.0).ok()).unwrap_or(LINGER)
 }
 
 /// Returns how many requests a producer has in flight on one connection at most.
-pub(super) fn requests_in_flight(settings: &Settings, role: PoolRole) -> usize {
+pub(super) fn requests_in_flight(settings: &Settings) -> usize {
     let configured = settings.kafka.properties.get(IN_FLIGHT).and_then(|value| value.expose().trim().parse().ok());
-    configured.unwrap_or(if role == PoolRole::First { REQUESTS_MAX } else { ADDITIONAL_REQUESTS_MAX })
+    configured.unwrap_or(REQUESTS_MAX)
 }
 
 /// Returns the settings of the admin client.
@@ -334,14 +319,12 @@ mod tests {
     #[test]
     fn the_sink_knows_the_limits_that_its_producers_use() {
         let configured = settings_with(&[("queue.buffering.max.ms", "0.5"), ("max.in.flight", "4")]);
-        for (settings, linger_ms, requests) in [(settings_with(&[]), "1", [5, 3]), (configured, "0.5", [4, 4])] {
-            assert_eq!((linger(&settings, PoolRole::First).as_secs_f64() * 1000.0).to_string(), linger_ms);
-            for (role, requests) in [PoolRole::First, PoolRole::Additional].into_iter().zip(requests) {
-                let client = producer(&settings, ProducerFailureMode::Gapless { batch_size: 1, role });
-                assert_eq!(requests_in_flight(&settings, role), requests);
-                assert_eq!(client.get(IN_FLIGHT), Some(&*requests.to_string()));
-                assert_eq!(client.get("linger.ms"), Some(linger_ms));
-            }
+        for (settings, linger_ms, requests) in [(settings_with(&[]), "1", 5), (configured, "0.5", 4)] {
+            assert_eq!((linger(&settings).as_secs_f64() * 1000.0).to_string(), linger_ms);
+            let client = producer(&settings, ProducerFailureMode::Gapless { batch_size: 1 });
+            assert_eq!(requests_in_flight(&settings), requests);
+            assert_eq!(client.get(IN_FLIGHT), Some(&*requests.to_string()));
+            assert_eq!(client.get("linger.ms"), Some(linger_ms));
         }
     }
 

@@ -24,7 +24,9 @@ use crate::kafka::mailbox::{DeliveredReport, FailedReport, Mailbox, MailboxConte
 use crate::kafka::metadata::{ClusterIdentity, MetadataRequest, MetadataWorkerReply, UnderMinIsr};
 use crate::kafka::placement::Placements;
 use crate::kafka::timeouts::Timeouts;
-use crate::kafka::{Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex, backoff};
+use crate::kafka::{
+    Delivery, InvalidKafkaSettings, OldestPendingRecord, SinkWaitReason, Ticket, TopicIndex, backoff, properties,
+};
 use crate::message::router::Record;
 use crate::units::{Lsn, human_seconds};
 
@@ -33,18 +35,20 @@ mod choice;
 mod decisions;
 mod deduplication;
 mod failures;
+mod flushing;
 mod held;
 mod isolation;
 mod losses;
 mod overdue;
 mod pending;
-mod pool;
 mod producers;
 mod producing;
 mod proof;
+mod queueing;
 mod switching;
 mod ticket_map;
 mod topics;
+mod turns;
 mod watchdog;
 #[cfg(test)]
 mod component_tests;
@@ -59,8 +63,6 @@ use held::HoldQueueId;
 use losses::{LossReport, LossWatch};
 use overdue::OverdueWatch;
 use pending::PendingRecords;
-use pool::gathering::Gathering;
-use pool::rate::RecordRate;
 use producers::Producers;
 use topics::Topics;
 
@@ -72,13 +74,10 @@ pub struct KafkaSink {
     inbox: MailboxContents,
     mode: SinkPhase,
     pending: PendingRecords,
-    rate: RecordRate,
-    gathering: Gathering,
+    /// `message.max.bytes`.
+    record_bytes_max: usize,
     /// See [`KafkaSink::set_lag`].
     lag: Duration,
-    /// A lag that applies at any rate, in place of the real one.
-    #[cfg(feature = "simulation")]
-    pub scripted_lag: Option<Box<dyn Fn(Instant) -> Duration + Send>>,
     /// See [`KafkaSink::script_producer`].
     #[cfg(feature = "simulation")]
     scripted_producer: Option<Box<dyn Fn(Instant) -> bool + Send>>,
@@ -133,7 +132,7 @@ impl KafkaSink {
     ) -> Result<KafkaSink, InvalidKafkaSettings> {
         let timeouts = Timeouts::new(settings);
         let topics = Topics::new(settings);
-        let mut producers = Producers::new(settings, Instant::now());
+        let mut producers = Producers::new(settings);
         // The first producer is created now, because it needs half a second to get its id.
         producers.restart(topics.batch_size, &*client)?;
         client.request(MetadataRequest::Cluster);
@@ -143,11 +142,8 @@ impl KafkaSink {
             inbox: MailboxContents::default(),
             mode: SinkPhase::Producing { not_before: None },
             pending: PendingRecords::default(),
-            rate: RecordRate::default(),
-            gathering: Gathering::new(settings),
+            record_bytes_max: properties::request_bytes(settings),
             lag: Duration::ZERO,
-            #[cfg(feature = "simulation")]
-            scripted_lag: None,
             #[cfg(feature = "simulation")]
             scripted_producer: None,
             producers,
@@ -235,11 +231,6 @@ impl KafkaSink {
         std::mem::take(&mut self.lost)
     }
 
-    /// Returns the number of producers in use.
-    pub fn producer_count(&self) -> usize {
-        self.producers.pool_size()
-    }
-
     /// Returns whether the records go through the direct producer.
     pub fn is_direct(&self) -> bool {
         self.producers.is_direct
@@ -294,18 +285,12 @@ impl KafkaSink {
         self.topics.doubt_grown();
     }
 
-    /// Lets `size` decide the size of the pool, because a simulated history is too short for measurements.
-    #[cfg(feature = "simulation")]
-    pub fn script_pool_size(&mut self, size: impl FnMut(Instant) -> usize + Send + 'static) {
-        self.producers.scripted_size = Some(Box::new(size));
-    }
-
     /// Notes that no further record is ready. At a low rate, the latest records then do not wait for `linger.ms`.
     pub fn on_input_idle(&mut self, now: Instant) {
         self.producers.flush_if_quiet(now);
     }
 
-    /// Notes how long after their commit Postgres has sent the next rows. Late records are sent in larger batches.
+    /// Notes how long after their commit Postgres has sent the next rows. A late relay isolates fewer records.
     pub fn set_lag(&mut self, lag: Duration) {
         self.lag = lag;
     }
@@ -324,12 +309,13 @@ impl KafkaSink {
         if inbox.all_brokers_down {
             self.brokers.on_all_connections_lost(self.pending.is_empty(), now);
         }
+        let has_delivered = !inbox.delivered.is_empty();
         for report in inbox.delivered.drain(..) {
             self.on_delivered(report, now, deliveries);
         }
         self.overdue.on_errors(&mut inbox.broker_errors);
         if let Some(connection) = inbox.disconnect.take() {
-            self.brokers.on_disconnect(connection, self.pending.is_idle(), now);
+            self.brokers.on_disconnect(connection, self.pending.is_idle());
         }
         self.throttled += inbox.throttle_sum;
         if let Some(delay) = inbox.throttle.take()
@@ -360,18 +346,13 @@ impl KafkaSink {
             self.pending.held.wake(HoldQueueId::Topic(topic));
         }
         self.replace_outdated_producer(now);
-        self.follow_choice(now);
+        self.follow_choice(has_delivered, now);
         self.advance_mode(now, &inbox.dropped, deliveries);
         self.inbox = inbox;
         self.check_overdue(now);
         self.probe_if_overdue(now);
         if self.needs_heartbeats() && self.brokers.start_heartbeat(now) {
             self.client.request(MetadataRequest::Cluster);
-        }
-        if matches!(self.mode, SinkPhase::Producing { .. }) {
-            let is_backlog = self.gathering.update_backlog(!self.pending.is_empty(), now);
-            self.producers.set_backlog(is_backlog, self.pending.held.queue_count());
-            self.producers.resize_pool(self.brokers.is_throttled(now), &*self.client, now);
         }
         self.produce_held(now);
         deliveries.extend(self.pending.duplicates.drain(..).map(|ticket| Delivery::AlreadyDelivered { ticket }));

@@ -115,7 +115,7 @@ pub struct Status {
     #[serde(default)]
     pub postgres: ConnectionStatus,
     #[serde(default)]
-    pub producers: ProducerPoolStatus,
+    pub producers: ProducerStatus,
     /// The reason why marking or deleting published rows fails. Streaming is not affected.
     #[serde(default)]
     pub cleanup_error: Option<String>,
@@ -313,10 +313,10 @@ pub struct InFlightStatus {
     pub bytes: Option<u64>,
 }
 
-/// The pool of Kafka producers.
+/// The Kafka producers, of which each shard has one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ProducerPoolStatus {
+pub struct ProducerStatus {
     pub count: Option<u64>,
     /// Whether the relay publishes with the direct producer instead of librdkafka.
     pub direct: Option<bool>,

@@ -13,7 +13,7 @@ use tracing::Level;
 use super::certificates::CertificateMetrics;
 use super::events::Events;
 use super::health::{
-    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerPoolStatus, ShardStatus, SlotStatus, State, Status,
+    ConnectionStatus, InFlightStatus, ParkedStatus, ProducerStatus, ShardStatus, SlotStatus, State, Status,
 };
 use super::incidents::{IncidentStatus, IncidentWatch, Look};
 use super::lateness::LateEvents;
@@ -331,7 +331,7 @@ fn aggregate(outbox_name: &str, shards: Vec<Status>) -> Status {
         published: sum(|status| status.published),
         kafka: end(|status| &status.kafka),
         postgres: end(|status| &status.postgres),
-        producers: ProducerPoolStatus {
+        producers: ProducerStatus {
             count: shards.iter().filter_map(|status| status.producers.count).reduce(u64::saturating_add),
             direct: fastest.and_then(|producers| producers.direct),
             reason: fastest.and_then(|producers| producers.reason.clone()),

@@ -9,7 +9,7 @@ mod leader_election;
 mod many_topics;
 mod one_bad_broker;
 mod outage;
-mod producer_pool;
+mod producer_switch;
 mod refusals;
 mod repeated_faults;
 mod shard_read_back;

@@ -6,7 +6,7 @@ pub fn partition(key: &[u8], partitions: i32) -> i32 {
     positive % partitions
 }
 
-fn murmur2(data: &[u8]) -> u32 {
+pub(super) fn murmur2(data: &[u8]) -> u32 {
     const M: u32 = 0x5bd1_e995;
     let mix = |hash: u32, word: u32| {
         let word = word.wrapping_mul(M);

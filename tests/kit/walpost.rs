@@ -150,7 +150,7 @@ impl WalpostCommand {
         command.env("WALPOST_KAFKA_SASL_USERNAME", user)
     }
 
-    /// Selects the producer, whichever one the test run uses otherwise.
+    /// Selects the producer, whichever one the test uses otherwise.
     pub fn producer(self, producer: Producer) -> Self {
         self.env(PRODUCER_VARIABLE, producer.name())
     }
@@ -168,8 +168,8 @@ impl WalpostCommand {
         command.args(&self.arguments).env_clear();
         if self.program != binary() {
             command.current_dir(self.program.parent().expect("a folder"));
-        } else if Producer::of_run() == Producer::Direct {
-            command.env(PRODUCER_VARIABLE, Producer::Direct.name());
+        } else if Producer::of_test() != Producer::Auto {
+            command.env(PRODUCER_VARIABLE, Producer::of_test().name());
         }
         for name in ["PATH", "HOME", "TMPDIR", "LD_LIBRARY_PATH", "RUST_BACKTRACE"] {
             if let Some(value) = std::env::var_os(name) {

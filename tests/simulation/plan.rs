@@ -148,10 +148,6 @@ pub struct SeedPlan {
     pub kafka_delay: RangeInclusive<u64>,
     /// How long a broker waits for its replicas. It serves no other request of the connection meanwhile.
     pub replication_wait: Duration,
-    /// The sizes that the pool of producers takes in turn. If this is empty, the relay decides.
-    pub pool_sizes: Vec<usize>,
-    /// Whether the sink treats its records as a backlog for half of the time.
-    pub has_backlogs: bool,
     /// The duration of an SQL statement, in milliseconds.
     pub sql_delay: RangeInclusive<u64>,
     /// The buffer size of the connection between the walsender and the relay.
@@ -248,8 +244,6 @@ impl SeedPlan {
             limit_bytes: 1_600,
             kafka_delay,
             replication_wait: rng.millis(0..=20),
-            pool_sizes: if rng.percent(50) { (0..5).map(|_| rng.within(1..=4) as usize).collect() } else { Vec::new() },
-            has_backlogs: rng.percent(25),
             sql_delay,
             pipe_bytes: *rng.pick(&[64, 300, 4_096, 1 << 16]),
             standby: rng.percent(25),

@@ -120,16 +120,8 @@ pub async fn live(world: SharedWorld, number: u32, stopped: watch::Receiver<bool
     let sink =
         KafkaSink::over(Box::new(SimulatedKafkaClient::new(&world, number, &outbox, &mailbox)), &outbox, mailbox);
     let mut sink = sink.expect("a sink for the simulated client");
-    let sizes = world.lock().plan.pool_sizes.clone();
     let started = Instant::now();
-    if world.lock().plan.has_backlogs {
-        sink.scripted_lag =
-            Some(Box::new(move |now| Duration::from_secs([2, 0][(now - started).as_secs() as usize / 4 % 2])));
-    }
     sink.script_producer(move |now| (now - started).as_secs() / 3 % 2 == 1);
-    if !sizes.is_empty() {
-        sink.script_pool_size(move |now| sizes[now.duration_since(started).as_secs() as usize / 2 % sizes.len()]);
-    }
     let process = RelayProcess {
         sink,
         router: Router::new(&outbox).expect("the template is valid"),

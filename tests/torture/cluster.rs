@@ -66,7 +66,7 @@ pub struct SupervisedRelay {
     /// This field and the following ones hold the values from the latest poll.
     published: u64,
     streamed: [u64; 3],
-    producers: u64,
+    is_direct: bool,
     recoveries: u64,
     state: String,
 }
@@ -102,8 +102,8 @@ pub struct RelayObservations {
     pub starts: usize,
     /// The streamed transactions for each of [`STREAM_OUTCOMES`]. A relay that is killed may have counted more.
     pub streamed: [u64; 3],
-    /// How often a relay's pool of producers was seen to grow, and to shrink.
-    pub pool_changes: (u64, u64),
+    /// How often a relay was seen to begin using the direct producer.
+    pub switches: u64,
     /// The automatic recoveries. A relay that is killed may have counted more.
     pub recoveries: u64,
     /// The longest fast shutdown of Postgres.
@@ -133,7 +133,7 @@ impl TortureCluster {
             frozen: false,
             published: 0,
             streamed: [0; 3],
-            producers: 1,
+            is_direct: false,
             recoveries: 0,
             state: String::new(),
         };
@@ -160,7 +160,7 @@ impl TortureCluster {
                 memory_peak: 0,
                 starts: 0,
                 streamed: [0; 3],
-                pool_changes: (0, 0),
+                switches: 0,
                 recoveries: 0,
                 shutdown_longest: Duration::ZERO,
                 stop_longest: Duration::ZERO,
@@ -235,7 +235,7 @@ impl TortureCluster {
         self.progress.starts += 1;
         relay.published = 0;
         relay.streamed = [0; 3];
-        relay.producers = 1;
+        relay.is_direct = false;
         relay.recoveries = 0;
         relay.frozen = false;
         relay.state.clear();
@@ -368,10 +368,9 @@ impl TortureCluster {
                 relay.published = published;
                 self.progress.moved_at = now;
             }
-            if let Some(producers) = status["producers"]["count"].as_u64().filter(|count| *count > 0) {
-                self.progress.pool_changes.0 += u64::from(producers > relay.producers);
-                self.progress.pool_changes.1 += u64::from(producers < relay.producers);
-                relay.producers = producers;
+            if let Some(is_direct) = status["producers"]["direct"].as_bool() {
+                self.progress.switches += u64::from(is_direct && !relay.is_direct);
+                relay.is_direct = is_direct;
             }
             let metrics = process.get("/metrics").map(|(_, text)| text).unwrap_or_default();
             for (index, outcome) in STREAM_OUTCOMES.iter().enumerate() {

@@ -148,7 +148,7 @@ fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCl
         memory_peak: progress.memory_peak,
         starts: progress.starts,
         streamed: progress.streamed,
-        pool_changes: progress.pool_changes,
+        switches: progress.switches,
         promotions: &promoted,
         recoveries: progress.recoveries,
         undone: undone.len(),
@@ -166,16 +166,12 @@ fn torture(seed: u64, mix: FaultMode, duration: Duration, mut cluster: TortureCl
         assert!(promoted.values().sum::<usize>() >= planned * 2 / 3, "too few promotions: {promoted:?}");
         assert!(planned < 10 || promoted.len() == 3, "each kind of slot must occur: {promoted:?}");
         assert!(progress.recoveries > 0 || !promoted.contains_key(&SlotCopy::None), "no recovery was counted");
-        // The light load has no streamed transactions, and needs only one producer.
+        // The light load has no streamed transactions, and needs no switch of the producer.
         return;
     }
     assert!(!progress.streamed.contains(&0), "each of {STREAM_OUTCOMES:?} must occur: {:?}", progress.streamed);
-    if kit::Producer::of_run() == kit::Producer::Direct {
-        return assert_eq!(progress.pool_changes, (0, 0), "the direct producer has no pool");
-    }
-    // The pool grows only after some seconds without a failure, which a short run may not have.
-    let (grew, shrank) = progress.pool_changes;
-    assert!(fault_duration < seconds(600) || grew > 0 && shrank > 0, "the pool grew {grew} and shrank {shrank} times");
+    let may_use_direct = kit::Producer::of_test() != kit::Producer::Librdkafka;
+    assert_eq!(progress.switches > 0, may_use_direct, "the direct producer took over {} times", progress.switches);
 }
 
 fn full_load(cluster: &mut TortureCluster) -> Vec<WorkloadSettings> {

@@ -31,8 +31,8 @@ pub struct RunSummary<'a> {
     pub starts: usize,
     /// The streamed transactions for each of [`STREAM_OUTCOMES`].
     pub streamed: [u64; 3],
-    /// How often a pool of producers grew, and how often it shrank.
-    pub pool_changes: (u64, u64),
+    /// How often a relay switched to the direct producer.
+    pub switches: u64,
     /// The promotions, by the kind of slot that the standby had.
     pub promotions: &'a BTreeMap<SlotCopy, usize>,
     pub recoveries: u64,
@@ -82,7 +82,7 @@ impl RunSummary<'_> {
         for (outcome, count) in STREAM_OUTCOMES.iter().zip(self.streamed) {
             line(&format!("streamed transactions: {outcome}"), count.to_string());
         }
-        line("pool of producers", format!("grew {} times, shrank {} times", self.pool_changes.0, self.pool_changes.1));
+        line("switches to the direct producer", self.switches.to_string());
         if self.mix == FaultMode::Promotions {
             line("promotions", self.promotions.values().sum::<usize>().to_string());
             for (slot, count) in self.promotions {

@@ -12,7 +12,9 @@ const HONORED: &str = "
     sasl.mechanism sasl.oauthbearer.extensions sasl.password sasl.username security.protocol
     socket.connection.setup.timeout.ms socket.keepalive.enable socket.timeout.ms ssl.ca.location ssl.ca.pem
     ssl.certificate.location ssl.certificate.pem ssl.endpoint.identification.algorithm ssl.key.location
-    ssl.key.password ssl.key.pem metadata.max.age.ms topic.metadata.refresh.interval.ms
+    ssl.key.password ssl.key.pem ssl.keystore.location ssl.keystore.password sasl.oauthbearer.method
+    sasl.oauthbearer.client.id sasl.oauthbearer.client.secret sasl.oauthbearer.scope sasl.oauthbearer.token.endpoint.url
+    https.ca.location https.ca.pem metadata.max.age.ms topic.metadata.refresh.interval.ms
 
     acks allow.auto.create.topics delivery.report.only.error enable.gapless.guarantee enable.idempotence
     max.in.flight.requests.per.connection message.timeout.ms queue.buffering.max.kbytes queue.buffering.max.messages
@@ -32,7 +34,7 @@ const WITH_VALUE: &[(&str, &str)] = &[
     ("client.dns.lookup", "use_all_dns_ips"),
     ("enable.sasl.oauthbearer.unsecure.jwt", "false"),
     ("metadata.recovery.strategy", "rebootstrap"),
-    ("sasl.oauthbearer.method", "default"),
+    ("sasl.oauthbearer.grant.type", "client_credentials"),
     ("socket.nagle.disable", "true"),
 ];
 
@@ -46,13 +48,10 @@ fn refusal(name: &str, value: &str, codec: Option<&str>) -> Option<String> {
     let is_listed = |list: &str| list.split_ascii_whitespace().any(|listed| listed == name);
     let remedy = match WITH_VALUE.iter().find(|(restricted, _)| *restricted == name) {
         Some((_, honored)) if value == *honored => return None,
-        _ if (name.contains("sasl.oauthbearer.") && !is_listed(HONORED)) || name.starts_with("https.ca.") => {
+        _ if name.contains("sasl.oauthbearer.") && !is_listed(HONORED) => {
             "remove the property and let kafka.token_command or kafka.token_file provide the tokens".to_owned()
         }
         Some((_, honored)) => format!("set the property to {honored}"),
-        None if name.starts_with("ssl.keystore.") => {
-            "convert the key store to PEM files for ssl.certificate.location and ssl.key.location".to_owned()
-        }
         None if name == "compression.level" && codec == Some("lz4") && value != "-1" => {
             "remove the property, because its lz4 has only one level".to_owned()
         }
@@ -78,9 +77,10 @@ mod tests {
     #[test]
     fn a_property_that_is_not_honored_is_refused_with_an_alternative() {
         for (name, value, remedy) in [
-            ("sasl.oauthbearer.method", "oidc", Some("kafka.token_command")),
-            ("sasl.oauthbearer.client.secret", "hunter2", Some("kafka.token_command")),
-            ("ssl.keystore.password", "hunter2", Some("ssl.key.location")),
+            ("sasl.oauthbearer.grant.type", "urn:ietf:params:oauth:grant-type:jwt-bearer", Some("kafka.token_command")),
+            ("sasl.oauthbearer.assertion.private.key.passphrase", "hunter2", Some("kafka.token_command")),
+            ("sasl.oauthbearer.method", "oidc", None),
+            ("ssl.keystore.password", "hunter2", None),
             ("ssl.crl.location", "revoked.pem", Some("remove the property")),
             ("client.dns.lookup", "resolve_canonical_bootstrap_servers_only", Some("use_all_dns_ips")),
             ("compression.level", "9", Some("one level")),

@@ -280,7 +280,6 @@ impl AdminClient {
         );
         let all_exist = found.len() == names.len() && found.iter().all(|topic| TopicInfo::of(topic).is_ok());
         TopicHealthReport {
-            reachable: true,
             healthy: all_exist && without_leader.is_empty(),
             without_leader,
             missing: names.iter().find(|name| !topics.contains_key(&***name)).cloned(),

@@ -1,7 +1,7 @@
 //! Builds the command lines for Kafka's own tools that remedies suggest.
 
 use crate::config::Settings;
-use crate::kafka::properties::default_request_bytes;
+use crate::kafka::properties::request_bytes;
 
 /// The bytes that are added to a suggested size limit, because the key, the headers and the framing also count.
 const HEADROOM: u64 = 16 << 10;
@@ -33,11 +33,9 @@ impl AdminCommands {
             (None, _) => "ANONYMOUS",
         };
         let brokers = settings.kafka.brokers.clone().unwrap_or_default();
-        let configured = property("message.max.bytes").and_then(|bytes| bytes.parse().ok());
-        let request_bytes = configured.unwrap_or_else(|| default_request_bytes(settings));
         AdminCommands {
             brokers,
-            request_bytes,
+            request_bytes: request_bytes(settings),
             principal: format!("User:{principal}"),
             aws_iam: settings.kafka.token.aws_iam,
         }

@@ -62,10 +62,8 @@ impl Drop for Subscription {
 }
 
 impl BearerTokens {
-    /// Starts a thread that renews the token until the result is dropped. Returns `None` if the settings name no token
-    /// source.
-    pub(crate) fn start(settings: &config::Kafka) -> KafkaResult<Option<Arc<BearerTokens>>> {
-        let Some(method) = settings.token.method() else { return Ok(None) };
+    /// Starts a thread that renews the token until the result is dropped.
+    pub(crate) fn start(method: config::TokenMethod, settings: &config::Kafka) -> KafkaResult<Arc<BearerTokens>> {
         let source =
             TokenProvider::shared(method, Audience::Kafka { brokers: settings.brokers.clone().unwrap_or_default() });
         let extensions = settings.properties.get("sasl.oauthbearer.extensions").map_or("", |it| it.expose());
@@ -81,7 +79,7 @@ impl BearerTokens {
                 thread::sleep(RENEWAL_MIN);
             }
         })?;
-        Ok(Some(tokens))
+        Ok(tokens)
     }
 
     /// # Safety

@@ -117,7 +117,7 @@ impl Connector {
         Ok(Connector {
             options: ConnectionOptions::new(settings),
             tls: protocol.ends_with("ssl").then(|| Tls::new(&properties)).transpose()?,
-            login: protocol.starts_with("sasl").then(|| Login::new(&properties, credentials)),
+            login: protocol.starts_with("sasl").then(|| Login::new(&properties, credentials)).transpose()?,
             failed_addresses,
         })
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
-use super::batch::{self, HEADER_BYTES};
+use super::batch;
 use super::options::Limits;
 use super::protocol::{PARTITION_OVERHEAD, ProducerId, Request};
 use crate::kafka::client::wire_size;
@@ -156,9 +156,6 @@ impl Engine {
         let bytes = batch::size_bound(record).max(wire_size(record));
         let overhead = self.limits.request_overhead + PARTITION_OVERHEAD + record.topic.len();
         let space = self.limits.request_bytes.saturating_sub(overhead);
-        if HEADER_BYTES + bytes > space {
-            return Err(Code::MessageSizeTooLarge);
-        }
         let (key, is_new) = self.queues.key(&record.topic, partition);
         let batch_limits = (self.limits.batch_bytes.min(space), self.limits.batch_records);
         let change = self.queues.push(key, (ticket, record, timestamp), bytes, batch_limits, now);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::codec::Codec;
 use crate::config::Settings;
 use crate::config::kafka::is_event_hubs;
-use crate::kafka::properties::{self, PoolRole, ProducerFailureMode};
+use crate::kafka::properties::{self, ProducerFailureMode};
 use crate::kafka::timeouts::Timeouts;
 
 /// The time limit of the requests that a broker answers from its memory.
@@ -19,7 +19,7 @@ pub struct Limits {
     /// The size of a batch before compression, unless it has a single record.
     pub batch_bytes: usize,
     pub batch_records: usize,
-    /// `message.max.bytes`, which no request exceeds.
+    /// `message.max.bytes`, which only a request with a single record may exceed, as it may in librdkafka.
     pub request_bytes: usize,
     /// The bytes of a request that belong to no batch.
     pub request_overhead: usize,
@@ -58,7 +58,7 @@ pub(super) struct ConnectionOptions {
 impl Limits {
     pub fn new(settings: &Settings, kind: ProducerFailureMode) -> Limits {
         let (batch_bytes, batch_records) = match kind {
-            ProducerFailureMode::Gapless { batch_size, .. } => {
+            ProducerFailureMode::Gapless { batch_size } => {
                 (batch_size, value(settings, "batch.num.messages").unwrap_or(properties::BATCH_RECORDS))
             }
             ProducerFailureMode::Isolating => (properties::batch_size(settings), 1),
@@ -70,9 +70,9 @@ impl Limits {
         Limits {
             batch_bytes,
             batch_records,
-            request_bytes: value(settings, "message.max.bytes").unwrap_or(properties::default_request_bytes(settings)),
+            request_bytes: properties::request_bytes(settings),
             request_overhead: super::protocol::PRODUCE_OVERHEAD + client_id(settings).len(),
-            linger: properties::linger(settings, PoolRole::First),
+            linger: properties::linger(settings),
             has_default_linger: !settings.kafka.properties.contains_key("linger.ms"),
             retry_backoff: backoff("retry.backoff.ms", "retry.backoff.max.ms", 1_000),
             reconnect_backoff: backoff("reconnect.backoff.ms", "reconnect.backoff.max.ms", 5_000),

@@ -24,8 +24,6 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// An idle producer does not reconnect, so it never notices that the brokers are gone. They are asked this often
 /// instead.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(10);
-/// librdkafka reports a connection that is closed again and again at this interval.
-const DISCONNECT_REPORTED_EVERY: Duration = Duration::from_secs(30);
 /// Throttling is logged at most this often.
 const THROTTLE_WARNING_EVERY: Duration = Duration::from_secs(60);
 
@@ -40,8 +38,6 @@ pub(crate) struct BrokerWatch {
     recent_errors: RepeatFilter,
     /// A connection that a broker closed before it had answered, or while records were in flight.
     disconnect: Option<String>,
-    /// When a broker last closed a connection, unless another error has followed.
-    disconnected_at: Option<Instant>,
     /// The end of the latest delay that a broker has imposed.
     throttled_until: Option<Instant>,
     throttle_warned_at: Option<Instant>,
@@ -67,7 +63,6 @@ impl BrokerWatch {
             other_cluster: None,
             recent_errors: RepeatFilter::default(),
             disconnect: None,
-            disconnected_at: None,
             throttled_until: None,
             throttle_warned_at: None,
             under_min_isr: None,
@@ -108,13 +103,7 @@ impl BrokerWatch {
         self.throttled_until.is_some_and(|until| now <= until + SILENT_AFTER)
     }
 
-    /// Whether a broker accepts connections and closes them, as it does at its limit.
-    pub(crate) fn closes_connections(&self, now: Instant) -> bool {
-        self.disconnected_at.is_some_and(|at| now < at + DISCONNECT_REPORTED_EVERY)
-    }
-
-    pub(crate) fn on_disconnect(&mut self, connection: String, idle: bool, now: Instant) {
-        self.disconnected_at = Some(now);
+    pub(crate) fn on_disconnect(&mut self, connection: String, idle: bool) {
         if !idle || !self.has_answered() {
             self.disconnect = Some(connection);
         }
@@ -141,9 +130,6 @@ impl BrokerWatch {
     }
 
     pub(crate) fn on_error(&mut self, error: Option<Diagnosis>, now: Instant) {
-        if error.is_some() {
-            self.disconnected_at = None;
-        }
         if let Some(error) = error
             && (self.recent_errors.admit(&error.reason, now) || self.error.is_none() || !error.remedy.is_empty())
         {
@@ -202,15 +188,14 @@ impl BrokerWatch {
         self.next_probe = Some(now + PROBE_EVERY);
     }
 
-    /// Returns how long a producer has been silent, if that justifies a restart. `pool_silent_since` belongs to the
-    /// pool's most silent producer, which the reports of the others must not hide.
-    pub(crate) fn take_stall(&mut self, pool_silent_since: Option<Instant>, now: Instant) -> Option<Duration> {
+    /// Returns how long the producer has been silent, if that justifies a restart.
+    pub(crate) fn take_stall(&mut self, now: Instant) -> Option<Duration> {
         // A partition below `min.insync.replicas` also rejects a new producer, and the records that only its leader has
         // stored would be duplicated.
         let explained = self.under_min_isr.as_ref().is_some_and(UnderMinIsr::is_certain);
         let longest = STALL_TIMEOUT_MAX.max(self.first_stall_timeout);
         let timeout = if explained { longest } else { self.stall_timeout };
-        let since = pool_silent_since.map_or(self.silent_since, |since| since.min(self.silent_since));
+        let since = self.silent_since;
         let silence =
             Some(now.saturating_duration_since(self.after_throttling(since))).filter(|silence| *silence > timeout)?;
         // A broker that is only slow must not cause one restart after another.

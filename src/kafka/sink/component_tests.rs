@@ -13,7 +13,7 @@ use super::*;
 use crate::kafka::client::RecordProducer;
 use crate::kafka::mailbox::FailedReport;
 use crate::kafka::metadata::TopicInfo;
-use crate::kafka::properties::{PoolRole, ProducerFailureMode};
+use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::reading::read_back::{FoundRecord, IdentityHeaders, PartitionTailHashes, TailRequest, TailResponse};
 use crate::kafka::refusal::TopicProblem;
 use crate::message::router::{Header, PositionToken};
@@ -44,7 +44,7 @@ impl Client for Calls {
     }
 }
 
-pub(super) struct AcceptingProducer;
+struct AcceptingProducer;
 
 impl RecordProducer for AcceptingProducer {
     fn send(&self, _: usize, _: &Record, _: u32) -> Result<(), Code> {
@@ -125,7 +125,7 @@ fn the_publish_latency_includes_the_wait_for_a_partition() {
 
 #[test]
 fn producers_send_nothing_beside_an_oversize_record() {
-    let mut producers = Producers::new(&Settings::default(), Instant::now());
+    let mut producers = Producers::new(&Settings::default());
     producers.require_cluster(CLUSTER);
     let client = Calls::default();
     producers.restart(100, &client).unwrap();
@@ -137,13 +137,13 @@ fn producers_send_nothing_beside_an_oversize_record() {
     }
     assert_eq!(
         client.producers.take(),
-        [ProducerFailureMode::Gapless { batch_size: 100, role: PoolRole::First }, ProducerFailureMode::Isolating]
+        [ProducerFailureMode::Gapless { batch_size: 100 }, ProducerFailureMode::Isolating]
     );
 }
 
 #[test]
 fn producers_isolate_for_a_thousand_deliveries() {
-    let mut producers = Producers::new(&Settings::default(), Instant::now());
+    let mut producers = Producers::new(&Settings::default());
     producers.require_cluster(CLUSTER);
     producers.isolation.begin();
     producers.restart(100, &Calls::default()).unwrap();
@@ -215,7 +215,7 @@ fn broker_watch_runs_one_probe_at_a_time_and_doubles_the_stall_timeout() {
     assert_eq!([2, 4, 20].map(|now| watch.start_probe(start, at(now))), [false, true, false]);
     watch.finish_probe(None, Vec::new(), at(20));
     assert_eq!([24, 25].map(|now| watch.start_probe(start, at(now))), [false, true]);
-    assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(None, at(now)).is_some()), [false, true, false, true]);
+    assert_eq!([9, 11, 19, 21].map(|now| watch.take_stall(at(now)).is_some()), [false, true, false, true]);
     watch.on_delivery(at(30));
     assert!(watch.is_connected(false, at(35)));
     watch.on_error(Some(crate::diagnosis::Diagnosis::new("connection refused", "")), at(35));
@@ -235,16 +235,6 @@ fn after_a_broker_has_closed_an_idle_connection_a_heartbeat_decides_whether_it_i
         watch.on_cluster(answer.clone(), now);
         assert_eq!(watch.is_connected(true, now), answer.is_ok());
     }
-}
-
-#[test]
-fn the_reports_of_other_producers_do_not_hide_a_silent_one() {
-    let start = Instant::now();
-    let mut watch = BrokerWatch::new(10 * SECOND, start);
-    let now = start + 11 * SECOND;
-    watch.on_delivery(now);
-    assert_eq!(watch.take_stall(Some(now), now), None);
-    assert_eq!(watch.take_stall(Some(start), now), Some(11 * SECOND));
 }
 
 #[test]

@@ -1,12 +1,10 @@
-//! Recovers from failed and missing delivery reports: it drains the producers, classifies the failures, and restarts
-//! with one producer. The status page shows this module's info lines, which it selects by the module path.
+//! Recovers from failed and missing delivery reports: it drains the producer, classifies the failures, and restarts
+//! it. The status page shows this module's info lines, which it selects by the module path.
 //!
-//! When a delivery report indicates a failure, the sink stops producing. It purges the queues of all producers, which
-//! makes each producer return its unsent records. The sink then replaces all producers with a single new producer, so
-//! that no later record can overtake the failed record. The new producer sends both the failed and the unsent records,
-//! in ticket order. The session continues, unless the sink cannot tell which records Kafka has stored, or cannot resend
-//! a failed record in order. If only an additional producer of the pool has failed, the first producer delivers its
-//! queue and takes the place of the new one.
+//! When a delivery report indicates a failure, the sink stops producing. It purges the producer's queue, which makes the
+//! producer return its unsent records. The sink then replaces the producer, so that no later record can overtake the
+//! failed record. The new producer sends both the failed and the unsent records, in ticket order. The session continues,
+//! unless the sink cannot tell which records Kafka has stored, or cannot resend a failed record in order.
 //!
 //! A broker rejects a whole batch if one of its records is invalid, so a rejected record is not necessarily poison. The
 //! sink treats a rejected record as poison only if it was alone in its batch, or if the broker's error identifies it.
@@ -16,8 +14,8 @@
 //! sends records one at a time while poison records are frequent (`isolation`).
 //!
 //! A record that appears to exceed its topic's size limit is also sent alone, by a separate producer, so that the
-//! broker can decide whether it is too large. If the broker rejects it, the sink does not need to replace its other
-//! producers.
+//! broker can decide whether it is too large. If the broker rejects it, the sink does not need to replace its main
+//! producer.
 //!
 //! `src/stream/publisher/failures.rs` applies `on_poison`, and `src/stream/publisher/dead_letter.rs` builds the records for the
 //! dead letter topic.
@@ -44,8 +42,6 @@ const PURGE_EVERY: Duration = Duration::from_millis(20);
 /// The time limit of a drain. It is longer than librdkafka's socket timeout, so that requests to a live broker are
 /// never cut off.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(70);
-/// How long a drain waits for the first producer to deliver its records, before it replaces that producer too.
-const SPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the sink waits for the records that are in flight when the Postgres session is lost.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a producer that is replaced without a failure may take to deliver its queue. It may be slow, or have outdated
@@ -107,7 +103,6 @@ impl KafkaSink {
                 } else {
                     self.drain(classify(report.code, true, None).label(), text, true, now);
                 }
-                self.producers.spare_first(now);
             }
             // A record has failed during a planned restart. Without a purge, the records behind it may never return.
             SinkPhase::Draining { purge_at, .. } => match purge_at {
@@ -116,8 +111,6 @@ impl KafkaSink {
             },
             SinkPhase::Released | SinkPhase::Broken(_) => {}
         }
-        let concerns_all = !matches!(cause, FailureCause::Transient | FailureCause::NotAtFault);
-        self.producers.on_failure(report.generation, concerns_all);
         self.pending.failed.push(Box::new(report));
     }
 
@@ -169,16 +162,13 @@ impl KafkaSink {
                 self.mode = SinkPhase::Broken(format!("a producer closed without a delivery report for {count}"));
             }
             SinkPhase::Draining { since, purge_at, .. } => {
-                if now > *since + SPARE_TIMEOUT {
-                    self.producers.stop_waiting_for_first();
-                }
                 let is_purge_due = purge_at.is_some_and(|at| now >= at);
                 if is_purge_due && self.producers.is_open() {
                     self.producers.purge_queues();
                     *purge_at = Some(now + PURGE_EVERY);
                 }
                 if now > *since + DRAIN_TIMEOUT {
-                    self.producers.close_drained();
+                    self.producers.close();
                 }
             }
             SinkPhase::Producing { not_before } => {
@@ -197,7 +187,7 @@ impl KafkaSink {
     /// Runs when all reports have arrived. It holds the failed records, reports the poison among them, and restarts the
     /// producer.
     fn finish_drain(&mut self, now: Instant, deliveries: &mut Vec<Delivery>) {
-        self.producers.on_drained();
+        self.producers.turns.reset();
         let mut failed = std::mem::take(&mut self.pending.failed);
         failed.sort_by_key(|report| report.ticket);
         let overtaken = failed.iter().find(|report| report.without_offset && self.pending.was_overtaken(report.ticket));
@@ -220,20 +210,20 @@ impl KafkaSink {
         let mut problems = BTreeMap::new();
         let mut transient = false;
         let mut poison = 0;
-        let is_on_trial = self.producers.is_direct && self.producers.choice.is_on_trial(now);
+        let in_doubt = self.producers.is_direct && self.producers.choice.doubts_rejections();
         for mut report in failed {
             if let (Code::PurgeQueue | Code::Fatal, Some(fatal)) = (report.code, fatal) {
                 report.code = fatal;
             }
             let topic = self.topics.id(&report.record.topic);
             let is_proven = identified.contains(&report.ticket) || self.producers.was_alone_in_batch(&report.record);
-            if injected_bug!(DropsTheRecordsOfAFailedTrial) && is_on_trial {
+            if injected_bug!(DropsTheRecordsOfAFailedTrial) && in_doubt {
                 self.pending.settle(report.ticket);
                 self.pending.duplicates.push(Ticket(report.ticket));
                 continue;
             }
             let cause = classify(report.code, is_proven, report.detail.as_deref());
-            match self.judge_failure(cause, is_on_trial, now) {
+            match self.judge_failure(report.ticket, cause, in_doubt, now) {
                 FailureCause::Poison(reason) => {
                     poison += 1;
                     deliveries.push(self.mark_poison(&report, reason));
@@ -262,9 +252,6 @@ impl KafkaSink {
         self.mode = SinkPhase::Producing { not_before: None };
         if transient {
             self.back_off(now);
-        }
-        if self.producers.keep_first(now) {
-            return;
         }
         // A producer that has failed is kept only after poison, and never after a stall.
         let is_kept = poison > 0 && !transient && self.producers.survives_poison();
@@ -351,7 +338,6 @@ impl KafkaSink {
     pub async fn release(&mut self, deliveries: &mut Vec<Delivery>) {
         let until = Instant::now() + RELEASE_TIMEOUT;
         self.mode = SinkPhase::Released;
-        self.producers.stop_sparing_first();
         while !self.pending.is_idle() && Instant::now() < until && self.producers.is_open() {
             self.producers.purge_queues();
             let _ = tokio::time::timeout(PURGE_EVERY, self.mailbox.woken()).await;
@@ -365,6 +351,7 @@ impl KafkaSink {
         self.topics.on_release();
         self.attempts = 0;
         self.producers.isolation.end();
+        self.producers.choice.on_release();
         self.overdue.observe(None, Instant::now());
         self.topics.apply_partition_counts();
         self.restart_producer(Instant::now());

@@ -54,10 +54,6 @@ impl HeldRecords {
         self.queues.is_empty()
     }
 
-    pub(crate) fn queue_count(&self) -> usize {
-        self.queues.len()
-    }
-
     pub(crate) fn get(&self, ticket: usize) -> Option<&Record> {
         self.records.get(ticket).map(|held| &held.record)
     }

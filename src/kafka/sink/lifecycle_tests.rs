@@ -11,7 +11,7 @@ use super::*;
 use crate::config::{ProducerKind, Secret};
 use crate::kafka::client::RecordProducer;
 use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
-use crate::kafka::properties::{PoolRole, ProducerFailureMode};
+use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::reading::read_back::TailRequest;
 
 const PARTITIONS: u32 = 24;
@@ -21,15 +21,13 @@ const STEP: Duration = Duration::from_millis(20);
 struct Cluster {
     /// The cluster that new producers reach.
     bootstrap: Option<&'static str>,
-    /// Whether only the first producer gets acknowledgements.
-    mutes_additional: bool,
-    /// The broker that acknowledges all records.
-    leader: i32,
+    /// Whether the broker acknowledges nothing.
+    is_frozen: bool,
+    /// Whether the broker answers only one request of librdkafka in each step.
+    is_slow: bool,
     producers: u32,
-    /// The role of each producer that is not closed, by generation.
-    roles: BTreeMap<u32, PoolRole>,
-    /// The number of requests. Each has all records that a partition has got in one step.
-    requests: usize,
+    /// The generations of the direct producers.
+    direct: BTreeSet<u32>,
     /// The generation, ticket and record of everything that is not reported yet.
     queued: Vec<(u32, usize, Record)>,
     /// The generation of each producer that has had a record.
@@ -58,9 +56,16 @@ impl ScriptedClient {
 }
 
 impl Client for ScriptedClient {
-    fn producer(&self, kind: ProducerFailureMode, _: bool, generation: u32) -> KafkaResult<Box<dyn RecordProducer>> {
+    fn producer(
+        &self,
+        _: ProducerFailureMode,
+        is_direct: bool,
+        generation: u32,
+    ) -> KafkaResult<Box<dyn RecordProducer>> {
         self.cluster().producers += 1;
-        self.cluster().roles.insert(generation, kind.role());
+        if is_direct {
+            self.cluster().direct.insert(generation);
+        }
         Ok(Box::new(ScriptedProducer { client: self.clone(), generation, cluster: self.cluster().bootstrap }))
     }
 
@@ -112,7 +117,6 @@ impl RecordProducer for ScriptedProducer {
 
     fn close(self: Box<Self>) {
         self.purge_queue();
-        self.client.cluster().roles.remove(&self.generation);
     }
 }
 
@@ -154,11 +158,7 @@ impl Fixture {
         Fixture { client, sink, sent: 0, delivered: 0 }
     }
 
-    fn producers_with(&self, role: PoolRole) -> usize {
-        self.client.cluster().roles.values().filter(|own| **own == role).count()
-    }
-
-    /// Offers records of this size at a rate that makes the pool grow, and returns how many are delivered.
+    /// Offers records of this size, and returns how many are delivered.
     async fn run(&mut self, seconds: u32, records_per_step: usize, bytes: usize) -> usize {
         self.run_steps(seconds * 50, records_per_step, bytes).await
     }
@@ -168,12 +168,14 @@ impl Fixture {
         for _ in 0..steps {
             tokio::time::advance(STEP).await;
             let mut cluster = self.client.cluster();
-            let muted = cluster.mutes_additional;
-            let leader = cluster.leader;
-            cluster.requests +=
-                BTreeSet::from_iter(cluster.queued.iter().map(|it| it.2.partition_hash % PARTITIONS)).len();
-            for (generation, ticket, record) in cluster.queued.extract_if(.., |it| it.0 == 1 || !muted) {
-                self.client.1.acknowledged(generation, ticket, ticket as i64, Some(leader), || record);
+            let Cluster { queued, direct, is_frozen, is_slow, .. } = &mut *cluster;
+            let oldest_partition = queued.first().map(|(_, _, record)| record.partition_hash % PARTITIONS);
+            let is_answered = |(generation, _, record): &mut (u32, usize, Record)| {
+                let is_next = Some(record.partition_hash % PARTITIONS) == oldest_partition;
+                !*is_frozen && (!*is_slow || direct.contains(generation) || is_next)
+            };
+            for (generation, ticket, record) in queued.extract_if(.., is_answered) {
+                self.client.1.acknowledged(generation, ticket, ticket as i64, Some(0), || record);
             }
             if std::mem::take(&mut cluster.is_probed) {
                 self.client
@@ -197,26 +199,50 @@ impl Fixture {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_producer_continues_alone_while_new_ones_fail_their_proof() {
+async fn a_quiet_sink_keeps_librdkafka_and_one_whose_records_queue_switches_within_a_second() {
+    let mut fixture = Fixture::new();
+    fixture.client.cluster().is_slow = true;
+    assert_eq!(fixture.run(10, 1, 1).await, 499);
+    assert!(!fixture.sink.is_direct() && fixture.client.cluster().producers == 1);
+    fixture.run(1, 4, 1).await;
+    assert!(fixture.sink.is_direct());
+    fixture.run(60, 0, 1).await;
+    assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (fixture.sent, vec!["switch"]));
+    assert!(fixture.sink.is_direct() && fixture.client.cluster().producers == 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn librdkafka_continues_while_its_successor_fails_its_proof() {
     for bootstrap in [None, Some("other")] {
         let mut fixture = Fixture::new();
+        fixture.client.cluster().is_slow = true;
         fixture.client.cluster().bootstrap = bootstrap;
-        assert_eq!(fixture.run(20, 4, 1).await + fixture.run(1, 0, 1).await, 4_000);
+        fixture.run(20, 4, 1).await;
+        assert!(fixture.sink.connection_shortage(Instant::now()).is_some());
+        fixture.run(2, 0, 1).await;
         let Cluster { used, producers, .. } = &*fixture.client.cluster();
-        assert!(*used == [1] && (2..30).contains(producers), "{producers} producers, of which {used:?} were used");
+        assert_eq!((fixture.delivered, &used[..], *producers), (4_000, &[1][..], 2));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_additional_producer_returns_its_partitions_to_the_first() {
+async fn a_switch_is_abandoned_if_a_broker_freezes_and_follows_after_a_pause() {
     let mut fixture = Fixture::new();
-    fixture.run(5, 4, 1).await;
-    assert!(fixture.client.cluster().used.len() > 1);
-    fixture.client.cluster().bootstrap = None;
-    fixture.client.cluster().mutes_additional = true;
-    fixture.run(30, 4, 1).await;
-    fixture.run(2, 0, 1).await;
-    assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (fixture.sent, vec!["stalled"]));
+    fixture.client.cluster().is_slow = true;
+    while fixture.sink.waiting().is_none() {
+        assert!(fixture.sent < 400, "no switch begins");
+        fixture.run_steps(1, 4, 1).await;
+    }
+    fixture.client.cluster().is_frozen = true;
+    fixture.run_steps(101, 0, 1).await;
+    assert!(fixture.sink.waiting().is_none() && !fixture.sink.is_direct(), "other brokers' partitions would continue");
+    fixture.client.cluster().is_frozen = false;
+    fixture.run(14, 4, 1).await;
+    assert!(!fixture.sink.is_direct());
+    fixture.run(3, 4, 1).await;
+    fixture.run(1, 0, 1).await;
+    assert!(fixture.sink.is_direct());
+    assert_eq!((fixture.delivered, fixture.client.cluster().used.len()), (fixture.sent, 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -239,7 +265,7 @@ async fn a_replacement_and_the_oversize_producer_wait_for_the_right_cluster() {
 #[tokio::test(start_paused = true)]
 async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger() {
     for (linger, records_per_step, flushes) in [(None, 1, 50), (None, 0, 0), (None, 100, 0), (Some("1"), 1, 0)] {
-        let mut settings = Settings::default();
+        let mut settings = without_switch();
         settings.kafka.properties.extend(linger.map(|millis| ("linger.ms".into(), Secret::new(millis))));
         let mut fixture = Fixture::with(settings);
         fixture.run(2, records_per_step, 10).await;
@@ -250,73 +276,15 @@ async fn new_records_are_flushed_unless_they_are_many_or_the_user_has_set_linger
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_backlog_gets_large_batches_and_its_own_producers_until_it_ends() {
-    let mut fixture = Fixture::with(without_switch());
-    for (lag, role, requests) in [(60, PoolRole::Backlog, 20..=48), (0, PoolRole::Additional, 1_000..=1_200)] {
-        fixture.sink.set_lag(Duration::from_secs(lag));
-        fixture.run(9, 120, 100).await;
-        fixture.client.cluster().requests = 0;
-        fixture.run(1, 120, 100).await;
-        let counted = fixture.client.cluster().requests;
-        assert!(requests.contains(&counted), "{counted} requests for 6,000 records with a lag of {lag} s");
-        assert_eq!(fixture.producers_with(role), 7);
-    }
-    fixture.run(1, 0, 0).await;
-    assert_eq!(fixture.delivered, 120_000);
-}
-
-#[tokio::test(start_paused = true)]
-async fn working_producers_are_not_replaced_while_new_ones_cannot_connect() {
-    let mut fixture = Fixture::with(without_switch());
-    fixture.sink.set_lag(Duration::from_secs(60));
-    fixture.run(9, 120, 100).await;
-    assert_eq!(fixture.producers_with(PoolRole::Backlog), 7);
-    fixture.client.cluster().bootstrap = None;
-    fixture.run(60, 0, 0).await;
-    assert_eq!(fixture.producers_with(PoolRole::Backlog), 6);
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_users_linger_replaces_the_producers_of_a_backlog() {
-    let mut settings = without_switch();
-    settings.kafka.properties.insert("linger.ms".into(), Secret::new("0"));
-    for (settings, is_tuned) in [(without_switch(), true), (settings, false)] {
-        let mut fixture = Fixture::with(settings);
-        fixture.sink.set_lag(Duration::from_secs(60));
-        fixture.run(4, 200, 100).await;
-        assert_eq!(fixture.producers_with(PoolRole::Backlog) > 0, is_tuned);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_late_producer_looks_for_new_leaders_and_gets_more_time_until_it_delivers() {
-    let mut settings = without_switch();
-    settings.kafka.max_producers = 2;
-    let mut fixture = Fixture::with(settings);
+    let mut fixture = Fixture::with(without_switch());
     fixture.run(5, 4, 1).await;
     assert!(fixture.client.cluster().refreshed.is_empty());
-    for (is_muted, limits) in [(true, [15, 60]), (false, [15, 15])] {
-        fixture.client.cluster().mutes_additional = is_muted;
+    for (is_frozen, limit) in [(true, 60), (false, 15)] {
+        fixture.client.cluster().is_frozen = is_frozen;
         fixture.run(14, 4, 1).await;
         let cluster = fixture.client.cluster();
-        assert_eq!([1, 2].map(|generation| cluster.response_timeouts[&generation]), limits);
-        assert!(cluster.refreshed.is_superset(&[1, 2].into()));
+        assert!(cluster.response_timeouts[&1] == limit && cluster.refreshed.contains(&1));
     }
     assert!(fixture.sink.take_rebuilds().is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn the_pool_is_limited_at_once_only_if_the_silent_broker_answers_another_producer() {
-    for (answering, restarts) in [(0, 1), (1, 0)] {
-        let mut fixture = Fixture::new();
-        fixture.client.cluster().mutes_additional = true;
-        let is_one_used = |fixture: &Fixture| fixture.client.cluster().used.len() < 2;
-        while is_one_used(&fixture) {
-            assert!(fixture.sent < 4_000, "the pool does not grow");
-            fixture.run_steps(1, 4, 1).await;
-        }
-        fixture.client.cluster().leader = answering;
-        fixture.run(4, 4, 1).await;
-        assert_eq!(fixture.sink.take_rebuilds().len(), restarts);
-    }
 }

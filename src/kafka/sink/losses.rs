@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::pool::partitions::grown_to;
+use super::turns::grown_to;
 use crate::kafka::TopicIndex;
 use crate::units::counted;
 

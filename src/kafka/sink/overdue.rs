@@ -22,8 +22,6 @@ const REFRESH_EVERY: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 const ELECTION_WITHIN: Duration = Duration::from_secs(30);
 /// A leader must answer this many probes in a row, so that the producer has had the time to reconnect by itself.
 const ANSWERS_MIN: u32 = 2;
-/// A shorter wait says nothing about a connection. After an election, old records follow each other quickly.
-const SIGNIFICANT_WAIT: Duration = Duration::from_secs(2);
 /// If a record becomes overdue this soon after a restart, the restart has not helped, and the limit doubles.
 const RELAPSE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -144,13 +142,6 @@ impl OverdueWatch {
     /// Whether other records were acknowledged while this one waited.
     pub(super) fn others_deliver(&self) -> bool {
         self.wait.as_ref().is_some_and(|wait| !wait.acknowledged_at.is_empty())
-    }
-
-    /// Whether the record's broker has meanwhile acknowledged other records, so that it is neither frozen nor down.
-    pub(super) fn own_broker_delivers(&self, now: Instant) -> bool {
-        let Some(wait) = &self.wait else { return false };
-        now >= wait.since + SIGNIFICANT_WAIT
-            && wait.acknowledged_at.keys().any(|(_, broker)| Some(*broker) == wait.record.last_broker)
     }
 
     /// Returns the broker that the record waits for. After an election, a request may still wait for the former leader.

@@ -1,16 +1,11 @@
 //! Creates, replaces and closes the sink's producers.
 //!
-//! The producers of the [`ProducerPool`] send batches. After a broker has rejected a batch, a single producer
-//! *isolates* instead: it sends one record at a time, to find the poison record.
+//! The *main producer* sends batches. After a broker has rejected a batch, it is replaced by one that *isolates*: it
+//! sends one record at a time, to find the poison record.
 //!
 //! A separate producer sends records above their topic's size limit. Only the broker knows whether such a record fits,
 //! because the limit applies after compression and may have changed, and each rejection would cost a restart of the
-//! pool. Nothing else is in flight meanwhile, which preserves the order.
-//!
-//! With the direct producer, the pool never has a second member, and no record waits for its turn.
-//!
-//! A failure normally replaces all producers. If only an additional producer has failed, the first one is *spared*,
-//! because new connections may be impossible while its own still work.
+//! main producer. Nothing else is in flight meanwhile, which preserves the order.
 
 use std::time::Duration;
 
@@ -19,61 +14,58 @@ use tokio::time::Instant;
 
 use super::backoff;
 use super::choice::ProducerChoice;
+use super::flushing::FlushLimiter;
 use super::held::HoldQueueId;
 use super::isolation::Isolation;
 use super::pending::PendingRecord;
-use super::pool::connection_load::PartitionId;
-use super::pool::flushing::FlushLimiter;
-use super::pool::member::MemberSettings;
-use super::pool::sizer::PoolSizer;
-use super::pool::{Destination, NotSent, ProducerPool};
-use super::proof::FailedProof;
+use super::proof::{FailedProof, RequiredCluster};
+use super::queueing::QueueWatch;
+use super::turns::{Destination, PartitionId, Turns};
 use crate::config::Settings;
 use crate::kafka::client::{Client, RecordProducer, wire_size};
 use crate::kafka::mailbox::DeliveredReport;
-use crate::kafka::properties::{PoolRole, ProducerFailureMode};
+use crate::kafka::properties::ProducerFailureMode;
 use crate::message::router::Record;
 
-mod probe;
+mod successor;
 
-/// The time within which the first producer or the oversize producer must reach the cluster. It doubles with each
+/// The time within which the main producer or the oversize producer must reach the cluster. It doubles with each
 /// replacement, because the relay cannot continue without them however slow their connections are.
 const CONNECT_WITHIN: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(80));
-/// The first producer counts as working if it has not waited longer for an acknowledgement.
-const WORKING_WITHIN: Duration = Duration::from_secs(3);
 
-/// All producers of a sink. Each has a *generation*, a number that its delivery reports carry.
+/// All producers of a sink.
 pub(crate) struct Producers {
-    pool: ProducerPool,
-    /// Whether the producer forms its own requests from all partitions, so that it needs no help from the pool.
+    main: Option<OpenProducer>,
+    oversize: Option<OpenProducer>,
+    /// A direct producer that connects while librdkafka still publishes. It gets no record before the next restart.
+    successor: Option<OpenProducer>,
+    cluster: RequiredCluster,
+    /// Whether the main producer forms its own requests from all partitions, so that no record waits for its turn.
     pub(super) is_direct: bool,
     /// The producer that the next restart creates.
     pub(super) choice: ProducerChoice,
-    /// A direct producer that only shows whether it can reach the cluster, and the time of its creation.
-    probe: Option<(Box<dyn RecordProducer>, Instant)>,
-    sizer: PoolSizer,
+    pub(super) turns: Turns,
+    pub(super) queueing: QueueWatch,
     /// This is `None` if the user has set `linger.ms`, which then applies to every record.
     flushes: Option<FlushLimiter>,
-    first_settings: MemberSettings,
-    additional_settings: MemberSettings,
-    backlog_settings: MemberSettings,
-    /// The kind of the pool's producers, or `None` while the pool is closed.
-    kind: Option<ProducerFailureMode>,
-    /// The producer for oversize records, with its generation.
-    oversize: Option<(Box<dyn RecordProducer>, u32)>,
+    /// The number of records since a flush was last considered.
+    new_records: u32,
     /// The ticket and the generation of the oversize record that is in flight.
     oversize_in_flight: Option<(usize, u32)>,
-    /// The time since which the first producer or the oversize producer has been connecting.
+    /// The time since which the main producer or the oversize producer has been connecting.
     connecting_since: Option<Instant>,
     /// The number of consecutive producers that have not reached the cluster in time.
     connect_timeouts: u32,
-    /// Whether the current drain leaves the first producer running.
-    spares_first: bool,
     last_generation: u32,
     pub(super) isolation: Isolation,
-    /// A size that overrides the sizer's.
-    #[cfg(feature = "simulation")]
-    pub scripted_size: Option<Box<dyn FnMut(Instant) -> usize + Send>>,
+}
+
+struct OpenProducer {
+    producer: Box<dyn RecordProducer>,
+    kind: ProducerFailureMode,
+    /// The number that the producer's delivery reports carry.
+    generation: u32,
+    created_at: Instant,
 }
 
 /// The result of an attempt to produce a record.
@@ -91,268 +83,123 @@ pub(crate) enum SendResult {
 }
 
 impl Producers {
-    pub(crate) fn new(settings: &Settings, now: Instant) -> Producers {
-        let choice = ProducerChoice::new(settings, now);
+    pub(crate) fn new(settings: &Settings) -> Producers {
+        let choice = ProducerChoice::new(settings);
         let has_own_linger = settings.kafka.properties.contains_key("linger.ms");
         Producers {
-            pool: ProducerPool::default(),
+            main: None,
+            oversize: None,
+            successor: None,
+            cluster: RequiredCluster::default(),
             is_direct: choice.is_direct(),
             choice,
-            probe: None,
-            sizer: PoolSizer::new(settings.kafka.max_producers, now),
+            turns: Turns::new(settings),
+            queueing: QueueWatch::default(),
             flushes: if has_own_linger { None } else { Some(FlushLimiter::default()) },
-            first_settings: MemberSettings::new(settings, PoolRole::First),
-            additional_settings: MemberSettings::new(settings, PoolRole::Additional),
-            backlog_settings: MemberSettings::new(settings, PoolRole::Backlog),
-            kind: None,
-            oversize: None,
+            new_records: 0,
             oversize_in_flight: None,
             connecting_since: None,
             connect_timeouts: 0,
-            spares_first: false,
             last_generation: 0,
             isolation: Isolation::default(),
-            #[cfg(feature = "simulation")]
-            scripted_size: None,
         }
     }
 
-    /// Closes all producers, and starts a pool of one.
+    /// Closes all producers, and starts a new main producer.
     pub(crate) fn restart(&mut self, batch_size: usize, client: &dyn Client) -> KafkaResult<()> {
-        self.close();
-        self.is_direct = self.choice.is_direct();
-        self.sizer.shrink_to(1, Instant::now());
         let kind = if self.isolation.is_on() {
             ProducerFailureMode::Isolating
         } else {
-            ProducerFailureMode::Gapless { batch_size, role: PoolRole::First }
+            ProducerFailureMode::Gapless { batch_size }
         };
-        let (producer, generation) = self.create(kind, client)?;
-        self.pool.open(producer, generation, self.first_settings, batch_size);
-        self.kind = Some(kind);
+        self.is_direct = self.choice.is_direct();
+        let successor = if self.is_direct { self.successor.take_if(|successor| successor.kind == kind) } else { None };
+        self.close();
+        self.turns.set_batch_size(batch_size);
+        self.main = Some(match successor {
+            Some(successor) => successor,
+            None => self.create(kind, self.is_direct, client)?,
+        });
         self.connecting_since = Some(Instant::now());
         Ok(())
     }
 
-    fn create(
-        &mut self,
-        kind: ProducerFailureMode,
-        client: &dyn Client,
-    ) -> KafkaResult<(Box<dyn RecordProducer>, u32)> {
+    fn create(&mut self, kind: ProducerFailureMode, is_direct: bool, client: &dyn Client) -> KafkaResult<OpenProducer> {
         self.last_generation = self.last_generation.wrapping_add(1);
-        Ok((client.producer(kind, self.is_direct, self.last_generation)?, self.last_generation))
+        let producer = client.producer(kind, is_direct, self.last_generation)?;
+        Ok(OpenProducer { producer, kind, generation: self.last_generation, created_at: Instant::now() })
     }
 
+    /// Closes all producers. Their remaining records are reported as failed.
     pub(crate) fn close(&mut self) {
-        self.kind = None;
         self.connecting_since = None;
-        self.spares_first = false;
-        self.pool.close();
         self.oversize_in_flight = None;
-        self.close_oversize();
-        self.close_probe();
-    }
-
-    fn close_oversize(&mut self) {
-        if let Some((producer, _)) = self.oversize.take() {
-            producer.close();
-        }
+        self.turns.reset();
+        self.queueing = QueueWatch::default();
+        close(&mut self.main);
+        close(&mut self.oversize);
+        close(&mut self.successor);
     }
 
     /// Sets the cluster that all producers must reach.
     pub(crate) fn require_cluster(&mut self, id: &str) {
-        self.pool.cluster.set(id);
+        self.cluster.set(id);
     }
 
-    /// Checks the first producer and the oversize producer while they connect, and closes one that has failed to. Returns
+    /// Checks the main producer and the oversize producer while they connect, and closes one that has failed to. Returns
     /// `None` unless that has been decided just now.
     pub(crate) fn check_connecting(&mut self, now: Instant) -> Option<Result<(), FailedProof>> {
         let since = self.connecting_since?;
-        let cluster = &self.pool.cluster;
-        let oversize = self.oversize.as_ref().map(|(producer, _)| &**producer);
-        let mut essential = self.pool.producers().take(1).chain(oversize).enumerate();
-        let unproven = essential.find(|(_, producer)| !cluster.is_reached_by(*producer));
-        drop(essential);
-        let Some((index, producer)) = unproven else {
+        let unproven = self.with_generations().find(|(producer, _)| !self.cluster.is_reached_by(*producer));
+        let Some((producer, generation)) = unproven else {
             self.connecting_since = None;
             self.connect_timeouts = 0;
             return Some(Ok(()));
         };
-        let failure = cluster.failure(producer, since, backoff(CONNECT_WITHIN, self.connect_timeouts), now)?;
+        let failure = self.cluster.failure(producer, since, backoff(CONNECT_WITHIN, self.connect_timeouts), now)?;
         if failure == FailedProof::NotConnected {
             self.connect_timeouts = self.connect_timeouts.saturating_add(1);
         }
         self.connecting_since = None;
-        let is_first_producer = index == 0;
-        if is_first_producer {
+        if self.main.as_ref().is_some_and(|main| main.generation == generation) {
             self.close();
         } else {
-            self.close_oversize();
+            close(&mut self.oversize);
         }
         Some(Err(failure))
     }
 
-    /// Whether the user has left `linger.ms` to walpost.
-    fn has_default_linger(&self) -> bool {
-        self.flushes.is_some()
-    }
-
-    /// Notes whether there is a backlog, and for how many partitions it has records waiting.
-    pub(crate) fn set_backlog(&mut self, is_backlog: bool, partitions: usize) {
-        self.pool.is_backlog = is_backlog && self.has_default_linger();
-        self.sizer.set_backlog(if self.pool.is_backlog { partitions } else { 0 });
-    }
-
-    /// Takes the next step towards the size that the pool should have. The sink must be producing.
-    pub(crate) fn resize_pool(&mut self, is_throttled: bool, client: &dyn Client, now: Instant) {
-        if self.is_direct {
-            return;
-        }
-        let Some(ProducerFailureMode::Gapless { batch_size, .. }) = self.kind else { return };
-        if let Some(failure) = self.pool.close_failed_starts(now) {
-            let why = match failure {
-                FailedProof::OtherCluster(other) => other.reason,
-                FailedProof::NotConnected => "it could not connect to a broker".to_owned(),
-            };
-            tracing::warn!("walpost continues without an additional Kafka producer, and tries again later: {why}");
-            self.sizer.shrink_to(self.pool.active_count(), now);
-        }
-        let size = self.sizer.size(self.pool.active_count(), is_throttled, now);
-        #[cfg(feature = "simulation")]
-        let size = self.scripted_size.as_mut().map_or(size, |scripted| scripted(now));
-        let settings = if self.pool.is_backlog { self.backlog_settings } else { self.additional_settings };
-        if self.pool.wants_producer(size, now) {
-            match self.create(ProducerFailureMode::Gapless { batch_size, role: settings.role }, client) {
-                Ok((producer, generation)) => self.pool.add(producer, generation, settings, now),
-                Err(error) => {
-                    tracing::warn!(%error, "could not create an additional Kafka producer");
-                    self.sizer.shrink_to(self.pool.active_count(), now);
-                }
-            }
-        }
-        self.pool.resize(size, now);
-    }
-
-    pub(crate) fn pool_size(&self) -> usize {
-        self.pool.active_count()
-    }
-
-    pub(crate) fn is_pool_exhausted(&self, duration: Duration, now: Instant) -> bool {
-        !self.is_direct && self.sizer.is_exhausted(duration, now)
-    }
-
-    /// Resets the pool after a drain, so that a partition whose first record was rejected no longer waits for it.
-    pub(crate) fn on_drained(&mut self) {
-        self.pool.reset();
-    }
-
     pub(crate) fn purge_queues(&self) {
-        // A purge leaves a gap in a producer's sequence numbers, so a spared producer delivers its queue.
-        let spared = if self.spares_first { 1 } else { 0 };
-        for producer in self.pool.producers().skip(spared) {
-            producer.purge_queue();
-        }
-        if let Some((producer, _)) = &self.oversize {
+        for (producer, _) in self.with_generations() {
             producer.purge_queue();
         }
     }
 
-    /// Whether there are additional producers, and the first one works.
-    pub(crate) fn can_spare_first(&self, now: Instant) -> bool {
-        let has_additional = self.pool.producers().count() > 1;
-        if !has_additional || self.oversize_in_flight.is_some() {
-            return false;
-        }
-        let has_failed = self.pool.producers().next().is_some_and(|first| first.fatal_error().is_some());
-        let is_silent = self.pool.first_silent_since().is_some_and(|since| now >= since + WORKING_WITHIN);
-        !has_failed && !is_silent
-    }
-
-    /// Lowers the pool's maximum if an additional producer seems to be refused by a broker, and returns the new one.
-    pub(crate) fn limit_if_refused(&mut self, oldest_sent_at: Instant, now: Instant) -> Option<usize> {
-        let is_refused = now > oldest_sent_at + WORKING_WITHIN
-            && self.can_spare_first(now)
-            && self.pool.lacks_connection(now - WORKING_WITHIN);
-        if is_refused { Some(self.sizer.halve_limit(now)) } else { None }
-    }
-
-    /// Decides whether the drain that begins now leaves the first producer running.
-    pub(crate) fn spare_first(&mut self, now: Instant) {
-        self.spares_first = self.can_spare_first(now);
-    }
-
-    /// Notes a failed record. The first producer is not spared if it was its own, or if the cause concerns all producers.
-    pub(crate) fn on_failure(&mut self, generation: u32, concerns_all: bool) {
-        if concerns_all || self.pool.is_first(generation) {
-            self.spares_first = false;
-        }
-    }
-
-    pub(crate) fn stop_sparing_first(&mut self) {
-        self.spares_first = false;
-    }
-
-    /// Stops sparing the first producer if it still has records in flight, because all other records wait for them.
-    pub(crate) fn stop_waiting_for_first(&mut self) {
-        if self.pool.first_silent_since().is_some() {
-            self.spares_first = false;
-        }
-    }
-
-    /// Closes the producers that a drain replaces.
-    pub(crate) fn close_drained(&mut self) {
-        if self.spares_first { self.pool.close_additional() } else { self.close() }
-    }
-
-    /// Ends a drain by reducing the pool to its first producer. Returns false if that one must be replaced, too.
-    pub(crate) fn keep_first(&mut self, now: Instant) -> bool {
-        if !self.spares_first {
-            return false;
-        }
-        self.spares_first = false;
-        self.pool.close_additional();
-        self.sizer.shrink_to(1, now);
-        // The drain has purged the oversize producer, too.
-        self.close_oversize();
-        self.fatal_error().is_none()
-    }
-
+    /// Returns the producers that may have records, beginning with the main one.
     pub(crate) fn with_generations(&self) -> impl Iterator<Item = (&dyn RecordProducer, u32)> {
-        let oversize =
-            self.oversize.iter().map(|(producer, generation)| (&**producer as &dyn RecordProducer, *generation));
-        self.pool.with_generations().chain(oversize)
-    }
-
-    pub(crate) fn last_broker(&mut self, partition: PartitionId) -> Option<i32> {
-        self.pool.last_broker(partition)
+        self.main.iter().chain(&self.oversize).map(|open| (&*open.producer as &dyn RecordProducer, open.generation))
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.kind.is_some()
+        self.main.is_some()
+    }
+
+    fn kind(&self) -> Option<ProducerFailureMode> {
+        self.main.as_ref().map(|main| main.kind)
     }
 
     pub(crate) fn are_outdated(&self) -> bool {
-        self.pool.producers().any(RecordProducer::is_outdated)
+        self.main.as_ref().is_some_and(|main| main.producer.is_outdated())
     }
 
     pub(crate) fn fatal_error(&self) -> Option<Code> {
-        self.pool.producers().find_map(RecordProducer::fatal_error)
-    }
-
-    /// Returns since when one of the pool's producers has waited for an acknowledgement.
-    pub(crate) fn silent_since(&self) -> Option<Instant> {
-        self.pool.silent_since()
+        self.main.as_ref()?.producer.fatal_error()
     }
 
     /// Returns false while a record that must be alone is in flight. `idle` means that no record is in flight.
     pub(crate) fn accept_records(&self, idle: bool) -> bool {
         let has_isolated_in_flight = !idle && self.isolation.is_on();
         !has_isolated_in_flight && self.oversize_in_flight.is_none()
-    }
-
-    /// Whether a record for this destination would begin its partition's turn on a connection.
-    pub(crate) fn would_begin_turn(&mut self, destination: Destination) -> bool {
-        !self.is_direct && destination.is_replicated && !self.pool.has_in_flight(destination)
     }
 
     pub(crate) fn send(
@@ -362,32 +209,34 @@ impl Producers {
         destination: Destination,
         now: Instant,
     ) -> SendResult {
-        let Destination { topic, partition, is_replicated } = destination;
-        if self.is_direct {
-            return match self.pool.send_without_turns(ticket, record, partition, now) {
-                Ok(generation) => SendResult::InFlight { partition, generation },
-                Err(code) => result_of_error(code),
-            };
+        let Destination { topic, partition, .. } = destination;
+        let Some(main) = self.main.as_ref().filter(|main| self.cluster.is_reached_by(&*main.producer)) else {
+            return SendResult::Wait(HoldQueueId::Main);
+        };
+        let bytes = wire_size(record);
+        if !self.is_direct && !self.turns.admit(ticket, bytes, destination, now) {
+            return SendResult::Wait(HoldQueueId::Partition(topic, partition));
         }
-        match self.pool.send(ticket, record, destination, now) {
-            Ok(placement) => {
-                self.sizer.on_send(placement, is_replicated);
-                SendResult::InFlight { partition, generation: placement.generation }
-            }
-            Err(NotSent::PartitionBusy) => SendResult::Wait(HoldQueueId::Partition(topic, partition)),
-            Err(NotSent::Producer(code)) => result_of_error(code),
+        if let Err(code) = main.producer.send(ticket, record, partition) {
+            return result_of_error(code);
         }
+        if !self.is_direct {
+            self.turns.on_sent(ticket, bytes, (topic, partition), now);
+        }
+        self.new_records = self.new_records.saturating_add(1);
+        SendResult::InFlight { partition, generation: main.generation }
     }
 
     pub(crate) fn flush_if_quiet(&mut self, now: Instant) {
-        if let Some(limiter) = &mut self.flushes {
-            // A flush costs the direct producer nothing, because its records gather while a request is in flight.
-            self.pool.flush(|records, brokers| self.is_direct || limiter.admits(records, brokers, now));
+        let (Some(main), Some(limiter)) = (&self.main, &mut self.flushes) else { return };
+        let records = std::mem::take(&mut self.new_records);
+        if records == 0 {
+            return;
         }
-    }
-
-    pub(crate) fn flush_full_batches(&mut self) {
-        self.pool.flush_full_batches();
+        // A flush costs the direct producer nothing, because its records gather while a request is in flight.
+        if self.is_direct || limiter.admits(records, self.turns.broker_count(), now) {
+            main.producer.flush();
+        }
     }
 
     /// Fails if the producer cannot be created.
@@ -402,11 +251,11 @@ impl Producers {
             Some(existing) => existing,
             None => {
                 self.connecting_since.get_or_insert_with(Instant::now);
-                self.create(ProducerFailureMode::Isolating, client)?
+                self.create(ProducerFailureMode::Isolating, self.is_direct, client)?
             }
         };
-        let (producer, generation) = self.oversize.insert(oversize);
-        if !self.pool.cluster.is_reached_by(&**producer) {
+        let OpenProducer { producer, generation, .. } = self.oversize.insert(oversize);
+        if !self.cluster.is_reached_by(&**producer) {
             return Ok(SendResult::Wait(HoldQueueId::Main));
         }
         if let Err(code) = producer.send(ticket, record, partition) {
@@ -433,26 +282,35 @@ impl Producers {
         report: &DeliveredReport,
         now: Instant,
     ) -> Option<PartitionId> {
-        self.choice.on_delivery(record.bytes, now.saturating_duration_since(record.sent_at));
         if self.on_oversize_report(report.ticket, report.generation) {
             return None;
         }
-        self.pool.on_delivery((record.topic, record.partition), report, now)
+        let partition = (record.topic, record.partition);
+        if !self.is_direct && !self.isolation.is_on() {
+            self.queueing.on_delivery(partition, report.broker, record.sent_at, report.at);
+        }
+        self.turns.on_delivery(partition, report.broker, now)
     }
 
     /// Whether the producer stays usable after a poison record. An isolating producer does, so that many poison records
     /// do not cost a restart each.
     pub(crate) fn survives_poison(&self) -> bool {
-        self.kind == Some(ProducerFailureMode::Isolating) && self.isolation.is_on() && self.fatal_error().is_none()
+        self.kind() == Some(ProducerFailureMode::Isolating) && self.isolation.is_on() && self.fatal_error().is_none()
     }
 
     pub(crate) fn was_alone_in_batch(&self, record: &Record) -> bool {
-        match self.kind {
+        match self.kind() {
             _ if injected_bug!(BlamesTheBatch) => true,
-            Some(ProducerFailureMode::Gapless { batch_size, .. }) => wire_size(record) >= batch_size,
+            Some(ProducerFailureMode::Gapless { batch_size }) => wire_size(record) >= batch_size,
             Some(ProducerFailureMode::Isolating) => true,
             None => false,
         }
+    }
+}
+
+fn close(producer: &mut Option<OpenProducer>) {
+    if let Some(open) = producer.take() {
+        open.producer.close();
     }
 }
 

@@ -1,15 +1,16 @@
 //! Passes each record to a producer, either directly or after it was held, unless it is a duplicate.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
+use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::Instant;
 
 use super::deduplication::DuplicateLookup;
 use super::held::{HoldQueueId, detached};
 use super::pending::PendingRecord;
-use super::pool::Destination;
 use super::producers::SendResult;
 use super::topics::TopicUnavailable;
+use super::turns::Destination;
 use super::{KafkaSink, SinkBusy, SinkPhase};
 use crate::kafka::client::wire_size;
 use crate::kafka::mailbox::FailedReport;
@@ -18,6 +19,8 @@ use crate::message::router::Record;
 
 /// A report with this generation is about a record that no producer has accepted.
 const NO_GENERATION: u32 = 0;
+/// What librdkafka counts beyond [`wire_size`] when it compares a record with `message.max.bytes`.
+const LIBRDKAFKA_OVERHEAD: usize = 4;
 
 impl KafkaSink {
     /// Accepts a record or returns it. Tickets must ascend without gaps. `committed` is the commit time of a streamed
@@ -34,13 +37,6 @@ impl KafkaSink {
         }
         let topic = self.topics.id(&record.topic);
         let bytes = wire_size(&record);
-        self.rate.on_record(now);
-        // At a low rate, waiting would hardly enlarge a batch. A record without a commit time is not from the stream.
-        let may_gather = committed.is_some() && self.rate.is_high(now);
-        let lag = if may_gather { self.lag } else { Duration::ZERO };
-        #[cfg(feature = "simulation")]
-        let lag = self.scripted_lag.as_ref().map_or(lag, |scripted| scripted(now));
-        self.gathering.on_record(ticket.0, bytes, lag, now);
         let result = if self.pending.held.has(HoldQueueId::Topic(topic)) && !injected_bug!(OvertakesItsTopic) {
             SendResult::Wait(HoldQueueId::Topic(topic))
         } else {
@@ -104,13 +100,15 @@ impl KafkaSink {
             DuplicateLookup::Duplicate => return SendResult::Duplicate,
             DuplicateLookup::New => {}
         }
-        if is_oversize(wire_size(record), info.max_message_bytes) {
+        let bytes = wire_size(record);
+        // The size is checked here, so that it does not depend on the producer whether a record is sent.
+        if bytes + LIBRDKAFKA_OVERHEAD > self.record_bytes_max {
+            return SendResult::Rejected(Code::MessageSizeTooLarge);
+        }
+        if is_oversize(bytes, info.max_message_bytes) {
             return self.produce_oversize(ticket, record, partition, now);
         }
         let destination = Destination { topic, partition, is_replicated: info.is_replicated() };
-        if self.waits_for_larger_batch(ticket, destination, now) {
-            return SendResult::Wait(queue);
-        }
         // `now` can be older than `linger.ms`, and the record would then seem to fit into a batch that has left.
         self.producers.send(ticket, record, destination, now.max(Instant::now()))
     }
@@ -127,15 +125,6 @@ impl KafkaSink {
                 SendResult::Wait(HoldQueueId::Main)
             }
         }
-    }
-
-    /// Only a record that would begin its partition's turn waits. The later records of the partition then join it.
-    fn waits_for_larger_batch(&mut self, ticket: usize, destination: Destination, now: Instant) -> bool {
-        if !self.producers.would_begin_turn(destination) {
-            return false;
-        }
-        let since = self.pending.get_mut(ticket).map_or(now, |entry| entry.sent_at);
-        self.gathering.hold(ticket, since, self.pending.held.queue_count(), now)
     }
 
     fn apply(&mut self, result: SendResult, ticket: usize, topic: TopicIndex, record: Record, now: Instant) {
@@ -164,14 +153,10 @@ impl KafkaSink {
 
     /// Produces the held records that are ready.
     pub(super) fn produce_held(&mut self, now: Instant) {
-        if self.pending.is_idle() {
-            self.gathering.on_idle(now);
-        }
         self.produce_main_queue(now);
         for queue in self.pending.held.take_woken(now) {
             self.produce_queue(queue, now);
         }
-        self.producers.flush_full_batches();
     }
 
     fn produce_main_queue(&mut self, now: Instant) {

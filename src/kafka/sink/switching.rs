@@ -1,4 +1,4 @@
-//! Replaces librdkafka's pool with the direct producer, or the reverse, as [`super::choice`] decides.
+//! Replaces librdkafka with the direct producer, or the reverse, as [`super::choice`] decides.
 //!
 //! A switch is an ordinary drain, so the new producer gets no record before all earlier ones are settled or held.
 
@@ -11,11 +11,12 @@ use super::{KafkaSink, SinkPhase};
 use crate::diagnosis::Diagnosis;
 use crate::kafka::refusal::FailureCause;
 
-/// The pool must be exhausted for this long before a switch, and before a warning if no switch is possible.
-const SWITCH_AFTER: Duration = Duration::from_secs(1);
+/// Queueing must delay events for this long before a warning says that no switch is possible.
 const WARN_AFTER: Duration = Duration::from_secs(10);
-/// No switch begins while a record has been in flight for longer, because all partitions would wait for its broker.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+/// librdkafka gets this time to deliver its queue. It is then purged, unless a broker is silent.
+const DRAIN_WITHIN: Duration = Duration::from_secs(2);
+/// A broker that has acknowledged nothing for this long is *silent*. A drain would make all partitions wait for it.
+const SILENT_AFTER: Duration = Duration::from_millis(1500);
 
 impl KafkaSink {
     /// Returns the reason why the producer in use was chosen.
@@ -25,7 +26,9 @@ impl KafkaSink {
 
     /// Returns advice while partitions keep waiting for librdkafka's connections, and no switch is possible.
     pub fn connection_shortage(&self, now: Instant) -> Option<Diagnosis> {
-        if !self.producers.is_pool_exhausted(WARN_AFTER, now) || self.producers.choice.may_switch(now) {
+        let is_delayed = self.producers.queueing.has_delayed_events_for(WARN_AFTER, now);
+        // A quota looks like queueing, but would limit either producer.
+        if !is_delayed || self.brokers.is_throttled(now) || self.producers.choice.may_switch(now) {
             return None;
         }
         Some(Diagnosis::new(
@@ -34,8 +37,7 @@ impl KafkaSink {
                  librdkafka, because {}",
                 self.producer_reason()
             ),
-            "remove that obstacle and leave kafka.producer at \"auto\", so that the direct producer can take over; \
-             otherwise, raise kafka.max_producers",
+            "remove that obstacle and leave kafka.producer at \"auto\", so that the direct producer can take over",
         ))
     }
 
@@ -46,15 +48,24 @@ impl KafkaSink {
     }
 
     /// Updates the choice, and begins a drain if it is not the producer in use.
-    pub(super) fn follow_choice(&mut self, now: Instant) {
+    pub(super) fn follow_choice(&mut self, has_delivered: bool, now: Instant) {
+        if matches!(self.mode, SinkPhase::Draining { .. }) {
+            return self.limit_switch(now);
+        }
         if !matches!(self.mode, SinkPhase::Producing { .. }) {
             return;
         }
-        self.producers.choice.measure(self.brokers.is_throttled(now), now);
-        if self.needs_direct_producer(now) && self.producers.choice.may_switch(now) {
-            self.producers.probe_direct(&*self.client, now);
+        if has_delivered && self.producers.is_direct && self.producers.choice.is_on_trial() {
+            let oldest = self.pending.in_flight().next().map_or(now, |(_, oldest)| oldest.sent_at);
+            self.producers.choice.on_delivered_until(oldest);
+        }
+        let needs_direct = self.producers.queueing.is_queueing() || self.producers.has_successor();
+        #[cfg(feature = "simulation")]
+        let needs_direct = self.follow_script(now).unwrap_or(needs_direct);
+        if needs_direct && self.producers.choice.may_switch(now) && !self.has_silent_broker(now) {
+            self.producers.connect_successor(&*self.client, now);
         } else {
-            self.producers.close_probe();
+            self.producers.close_successor();
         }
         let is_direct = self.producers.choice.is_direct();
         if is_direct == self.producers.is_direct || !self.producers.is_open() {
@@ -63,15 +74,34 @@ impl KafkaSink {
         if injected_bug!(SwitchesWithoutADrain) {
             return self.restart_producer(now);
         }
-        let next = if is_direct { "the direct producer" } else { "librdkafka" };
-        self.replace_producer("switch", format!("{next} takes over, because {}", self.producer_reason()), now);
+        let reason = self.producer_reason();
+        if is_direct {
+            self.drain("switch", format!("the direct producer takes over, because {reason}"), false, now);
+        } else {
+            self.replace_producer("switch", format!("librdkafka takes over, because {reason}"), now);
+        }
     }
 
-    fn needs_direct_producer(&mut self, now: Instant) -> bool {
-        let is_too_slow = self.producers.is_pool_exhausted(SWITCH_AFTER, now) || self.gathering.has_large_backlog();
-        #[cfg(feature = "simulation")]
-        let is_too_slow = self.follow_script(now).unwrap_or(is_too_slow);
-        is_too_slow && self.pending.in_flight().next().is_none_or(|(_, oldest)| now < oldest.sent_at + ANSWERS_WITHIN)
+    /// Ends the wait for librdkafka's queue. A purge cannot be undone, so this is the last moment to abandon the switch.
+    fn limit_switch(&mut self, now: Instant) {
+        let is_switching = self.producers.choice.is_direct() && !self.producers.is_direct;
+        let has_silent_broker = self.has_silent_broker(now);
+        let SinkPhase::Draining { since, purge_at: purge_at @ None, .. } = &mut self.mode else { return };
+        if !is_switching || now < *since + DRAIN_WITHIN {
+            return;
+        }
+        if !has_silent_broker {
+            *purge_at = Some(now);
+            return;
+        }
+        self.mode = SinkPhase::Producing { not_before: None };
+        self.producers.choice.abandon_switch(now);
+        self.producers.close_successor();
+        tracing::info!("librdkafka continues, because {}", self.producer_reason());
+    }
+
+    fn has_silent_broker(&self, now: Instant) -> bool {
+        self.producers.turns.broker_silent_since().is_some_and(|since| now >= since + SILENT_AFTER)
     }
 
     #[cfg(feature = "simulation")]
@@ -86,10 +116,21 @@ impl KafkaSink {
     }
 
     /// Notes the cause of a failed record, and returns the cause to act on. A cluster may reject the requests of the direct
-    /// producer for their form, so librdkafka repeats every record that fails during the trial.
-    pub(super) fn judge_failure(&mut self, cause: FailureCause, is_on_trial: bool, now: Instant) -> FailureCause {
-        let is_producers_fault = cause == FailureCause::Transient || is_on_trial && cause != FailureCause::NotAtFault;
-        if !is_producers_fault {
+    /// producer for their form, so librdkafka repeats the record if that is `in_doubt`.
+    pub(super) fn judge_failure(
+        &mut self,
+        ticket: usize,
+        cause: FailureCause,
+        in_doubt: bool,
+        now: Instant,
+    ) -> FailureCause {
+        let is_rejection = !matches!(cause, FailureCause::Transient | FailureCause::NotAtFault);
+        if is_rejection && !self.producers.is_direct {
+            self.producers.choice.on_rejected_from_librdkafka(ticket);
+        }
+        if is_rejection && in_doubt {
+            self.producers.choice.on_rejected_in_trial(ticket);
+        } else if cause != FailureCause::Transient {
             return cause;
         }
         self.producers.on_own_failure("could not deliver a record", now);

@@ -52,28 +52,14 @@ impl KafkaSink {
             ticket,
             generation: entry.generation()?,
             partition: (self.topics.name(entry.topic), entry.partition),
-            last_broker: self.producers.last_broker((entry.topic, entry.partition)),
+            last_broker: self.producers.turns.last_broker((entry.topic, entry.partition)),
         })
     }
 
     pub(super) fn probe_if_overdue(&mut self, now: Instant) {
         let SinkPhase::Producing { .. } = self.mode else { return };
         let Some((_, &oldest)) = self.pending.in_flight().next() else { return };
-        // A frozen broker does not answer a new producer either, and a drain would make all partitions wait for it.
-        let may_be_refused = self.overdue.own_broker_delivers(now)
-            || self.brokers.closes_connections(now)
-            || now > oldest.sent_at + self.timeouts.stall();
-        if may_be_refused
-            && !self.brokers.is_throttled(now)
-            && let Some(limit) = self.producers.limit_if_refused(oldest.sent_at, now)
-        {
-            let text = format!(
-                "an additional producer gets no response from a broker, which may limit its connections; the pool is now \
-                 limited to {limit} (kafka.max_producers)"
-            );
-            self.drain("stalled", text, true, now);
-            self.producers.spare_first(now);
-        } else if self.brokers.start_probe(oldest.sent_at, now) {
+        if self.brokers.start_probe(oldest.sent_at, now) {
             // Only topics with records in flight are probed, because an unused one may have been deleted on purpose.
             let topics = BTreeSet::from_iter(self.pending.in_flight().map(|(_, entry)| self.topics.name(entry.topic)));
             let oldest = (self.topics.name(oldest.topic), oldest.partition);
@@ -89,27 +75,23 @@ impl KafkaSink {
         }
         if let Some(topic) = result.missing {
             // librdkafka retries for half a minute before it reports this. If the topic is recreated meanwhile, the
-            // broker does not know this producer there: see `partitions`.
+            // broker does not know this producer there: see `turns`.
             self.topics.block(&topic, TopicProblem::new(Code::UnknownTopicOrPartition, "it has been deleted"), now);
             self.drain("route", format!("the topic {topic:?} has been deleted"), true, now);
         }
         if matches!(self.mode, SinkPhase::Producing { .. })
-            && let Some(text) = self.take_stall(result.reachable, result.healthy, now)
+            && let Some(text) = self.take_stall(result.healthy, now)
         {
             self.producers.on_own_failure("got no response", now);
             self.drain("stalled", text, true, now);
-            self.producers.spare_first(now);
         }
     }
 
     /// Returns the reason for a restart, if a whole producer or one partition is stuck.
-    fn take_stall(&mut self, is_reachable: bool, is_healthy: bool, now: Instant) -> Option<String> {
-        // If new clients cannot connect, only the first producer shows that the cluster works.
-        let has_alternative = is_healthy || (!is_reachable && self.producers.can_spare_first(now));
-        if has_alternative && let Some(silence) = self.brokers.take_stall(self.producers.silent_since(), now) {
+    fn take_stall(&mut self, is_healthy: bool, now: Instant) -> Option<String> {
+        if is_healthy && let Some(silence) = self.brokers.take_stall(now) {
             let seconds = silence.as_secs();
-            let other = if is_healthy { "a new client" } else { "another producer" };
-            return Some(format!("it has had no answer for {seconds} s, although the brokers answer {other}"));
+            return Some(format!("it has had no answer for {seconds} s, although the brokers answer a new client"));
         }
         let lacks_replicas = self.brokers.under_min_isr.as_ref().is_some_and(UnderMinIsr::is_certain);
         if lacks_replicas || !self.overdue.others_deliver() {

@@ -47,7 +47,7 @@ impl<S: Transport> Session<'_, S> {
         self.telemetry.metrics.kafka_records_lost.inc_by(sink.take_lost());
         let delays = sink.take_throttled();
         let reason = sink.producer_reason();
-        self.telemetry.producers(sink.producer_count(), sink.is_direct(), reason, sink.is_throttled(), delays);
+        self.telemetry.producer(sink.is_direct(), reason, sink.is_throttled(), delays);
         if let Some(shortage) = sink.connection_shortage(now) {
             self.telemetry.warn(WarningKind::ConnectionShortage, &shortage);
         }

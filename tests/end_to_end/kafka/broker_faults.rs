@@ -202,9 +202,9 @@ fn a_hung_resolver_does_not_block_the_relay_slow() {
     let dir = new_dir("resolver");
     let (seconds_file, asked) = (dir.join("seconds"), dir.join("seconds.asked"));
     fs::write(&seconds_file, "0").expect("a file for the resolver");
-    let lookup = match Producer::of_run() {
+    let lookup = match Producer::of_test() {
         // With this setting, creating a producer blocks until the host names are resolved.
-        Producer::Librdkafka => "client.dns.lookup=resolve_canonical_bootstrap_servers_only",
+        Producer::Auto | Producer::Librdkafka => "client.dns.lookup=resolve_canonical_bootstrap_servers_only",
         Producer::Direct => "client.dns.lookup=use_all_dns_ips",
     };
     let relay = fixture

@@ -136,7 +136,7 @@ fn a_property_that_it_does_not_honor_is_refused_at_the_start() {
         walpost("run").env("WALPOST_DATABASE_URL", "postgres://127.0.0.1:1/app").env("WALPOST_BROKERS", "127.0.0.1:1")
     };
     for (property, remedy) in
-        [("ssl.curves.list=P-256", "remove"), ("sasl.oauthbearer.method=oidc", "kafka.token_command")]
+        [("ssl.curves.list=P-256", "remove"), ("sasl.oauthbearer.config=principal=relay", "kafka.token_command")]
     {
         let refused = run().producer(Producer::Direct).arg("-X").arg(property).output(seconds(30));
         let (name, _) = property.split_once('=').expect("a name");

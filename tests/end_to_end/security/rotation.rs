@@ -105,7 +105,7 @@ fn renewed_passwords_and_certificates_are_used_without_a_restart_or_a_stall_slow
     write_store(&expired, "first");
     let with_store = |arguments| {
         run(arguments)
-            .producer(Producer::Librdkafka)
+            .producer(Producer::Direct)
             .env_path("WALPOST_KAFKA_SSL_KEYSTORE_LOCATION", &dir.join("user.p12"))
             .env_path("WALPOST_KAFKA_SSL_KEYSTORE_PASSWORD_FILE", &dir.join("user.password"))
     };

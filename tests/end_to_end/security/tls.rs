@@ -156,7 +156,7 @@ fn client_certificates_and_oauth_tokens_replace_passwords_slow() {
         .env("WALPOST_KAFKA_SSL_CERTIFICATE_LOCATION", chain)
         .env("WALPOST_KAFKA_SSL_KEY_LOCATION", key)
         .env("WALPOST_KAFKA_SASL_MECHANISM", "OAUTHBEARER")
-        .producer(Producer::Librdkafka)
+        .producer(Producer::Direct)
         .env("WALPOST_KAFKA_SASL_OAUTHBEARER_METHOD", "oidc")
         .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_ID", "walpost")
         .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_SECRET", "planted-secret")
@@ -193,7 +193,6 @@ fn a_token_endpoint_is_verified_against_the_system_or_configured_ca_certificates
             .env("WALPOST_KAFKA_SECURITY_PROTOCOL", "SASL_SSL")
             .env("WALPOST_KAFKA_SSL_CA_LOCATION", root)
             .env("WALPOST_KAFKA_SASL_MECHANISM", "OAUTHBEARER")
-            .producer(Producer::Librdkafka)
             .env("WALPOST_KAFKA_SASL_OAUTHBEARER_METHOD", "oidc")
             .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_ID", "walpost")
             .env("WALPOST_KAFKA_SASL_OAUTHBEARER_CLIENT_SECRET", "secret")
@@ -202,14 +201,16 @@ fn a_token_endpoint_is_verified_against_the_system_or_configured_ca_certificates
 
     // The system's CA certificates are found, or the error would differ, and they do not include the test's CA.
     outbox.insert([0]);
-    let distrusting = run().spawn();
+    let distrusting = run().producer(Producer::Librdkafka).spawn();
     distrusting.wait_log("unable to get local issuer certificate", seconds(30));
     distrusting.kill9();
     assert!(outbox.arrived().is_empty());
 
-    for (row, variable) in [(1, "WALPOST_KAFKA_HTTPS_CA_LOCATION"), (2, "SSL_CERT_FILE")] {
+    let variables = ["WALPOST_KAFKA_HTTPS_CA_LOCATION", "SSL_CERT_FILE"];
+    let cases = [Producer::Librdkafka, Producer::Direct].map(|producer| variables.map(|variable| (producer, variable)));
+    for (row, (producer, variable)) in (1..).zip(cases.concat()) {
         outbox.insert([row]);
-        run().env(variable, root).succeeds(seconds(60));
+        run().producer(producer).env(variable, root).succeeds(seconds(60));
         outbox.wait_arrived(&Vec::from_iter(0..=row));
     }
 }

@@ -312,7 +312,6 @@ impl WorldState {
                     |name: &Arc<str>| self.kafka.topics.iter().any(|topic| *topic.name == **name && topic.exists(now));
                 let missing = names.iter().find(|name| is_healthy && !exists(name)).cloned();
                 MetadataWorkerReply::Probe(TopicHealthReport {
-                    reachable: is_healthy,
                     healthy: is_healthy && missing.is_none(),
                     missing,
                     under_min_isr: None,

@@ -9,7 +9,7 @@ use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
 
 use super::{Connection, ConnectionError};
 use crate::config::Secret;
-use crate::kafka::credentials::Credentials;
+use crate::kafka::credentials::{BearerTokens, Credentials};
 use crate::kafka::direct::protocol::Api;
 use crate::kafka::direct::protocol::responses::SaslStep;
 use crate::kafka::login::{MECHANISM_REFUSED, TOKEN_FAILED};
@@ -24,18 +24,18 @@ pub(super) struct Login {
     mechanism: String,
     username: String,
     password: Secret,
-    credentials: Arc<Credentials>,
+    tokens: Option<Arc<BearerTokens>>,
 }
 
 impl Login {
-    pub(super) fn new(properties: &ClientConfig, credentials: &Arc<Credentials>) -> Login {
+    pub(super) fn new(properties: &ClientConfig, credentials: &Credentials) -> Result<Login, String> {
         let get = |name| properties.get(name).unwrap_or_default();
-        Login {
+        Ok(Login {
             mechanism: get("sasl.mechanism").to_owned(),
             username: get("sasl.username").to_owned(),
             password: Secret::new(get("sasl.password")),
-            credentials: credentials.clone(),
-        }
+            tokens: credentials.tokens_for(properties).map_err(|error| error.to_string())?,
+        })
     }
 
     /// Returns the lifetime of the session, if the broker limits it.
@@ -62,7 +62,7 @@ impl Login {
 
     async fn present_token(&self, connection: &mut Connection<'_>) -> Result<SaslStep, ConnectionError> {
         let token = loop {
-            match self.credentials.token() {
+            match self.tokens.as_deref().and_then(BearerTokens::latest) {
                 Some(Ok(token)) => break token,
                 Some(Err(failure)) => {
                     return Err(ConnectionError::Login(format!("{TOKEN_FAILED} a token: {}", failure.reason)));

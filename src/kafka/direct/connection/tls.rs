@@ -24,6 +24,10 @@ pub(super) struct Tls {
 impl Tls {
     pub(super) fn new(properties: &ClientConfig) -> Result<Tls, String> {
         let unusable = |what: &'static str| move |error: ErrorStack| format!("cannot use {what}: {error}");
+        // `Credentials` replaces a key store that it can decode by its certificate and its key.
+        if properties.get("ssl.keystore.location").is_some() {
+            return Err("cannot use the key store (ssl.keystore.location, ssl.keystore.password)".to_owned());
+        }
         let mut builder = SslConnector::builder(SslMethod::tls_client()).map_err(unusable("OpenSSL"))?;
         trust(&mut builder, properties).map_err(unusable("the CA certificates (ssl.ca.location, ssl.ca.pem)"))?;
         identify(&mut builder, properties).map_err(unusable("the client certificate and its key"))?;

@@ -8,7 +8,7 @@ use crate::kafka::direct::protocol::{
     Api, BatchResult, Metadata, PartitionBatch, ProduceResponse, Response, TopicMetadata,
 };
 use crate::kafka::mailbox::MailboxContents;
-use crate::kafka::properties::{PoolRole, ProducerFailureMode};
+use crate::kafka::properties::ProducerFailureMode;
 
 const ID: ProducerId = ProducerId { id: 5, epoch: 0 };
 const BATCH_BYTES: usize = 10_000;
@@ -33,7 +33,7 @@ type Sent = (Link, Vec<PartitionBatch>);
 
 impl Fixture {
     fn new(change: impl FnOnce(&mut Limits)) -> Fixture {
-        let kind = ProducerFailureMode::Gapless { batch_size: BATCH_BYTES, role: PoolRole::First };
+        let kind = ProducerFailureMode::Gapless { batch_size: BATCH_BYTES };
         let mut limits = Limits::new(&Settings::default(), kind);
         change(&mut limits);
         let mut fixture = Fixture {
@@ -219,18 +219,21 @@ fn one_connection_suffices_and_a_refused_one_backs_off() {
 }
 
 #[test]
-fn no_request_exceeds_its_limit_and_a_large_record_is_alone() {
+fn no_shared_request_exceeds_its_limit_and_a_large_record_is_alone() {
     let mut fixture = Fixture::new(|limits| limits.request_bytes = 15_000);
-    assert_eq!(fixture.append(0, 15_000), Err(Code::MessageSizeTooLarge));
     for (sizes, expected) in [([6_000; 3], [vec![0, 1], vec![2]]), ([12_000, 10, 10], [vec![0], vec![1, 2]])] {
         (0..).zip(sizes).for_each(|(partition, bytes)| fixture.append(partition, bytes).unwrap());
         let sent = fixture.run_for(1);
         assert_eq!(shapes(&sent), expected.map(|partitions| (1, partitions)));
         sent.iter().for_each(|request| fixture.respond(request, Code::NoError, &[], 0));
     }
-    let largest = (14_000..15_000).rfind(|bytes| fixture.append(0, *bytes).is_ok());
-    let size = bytes_of(&fixture.run_for(1)[0]).len();
-    assert!((14_950..=15_000).contains(&size), "{size} bytes for a value of {largest:?}");
+    // The sink admits a record up to the limit, and its request is then larger only by the headers.
+    fixture.append(0, 14_950).unwrap();
+    fixture.append(1, 10).unwrap();
+    let sent = fixture.run_for(1);
+    assert_eq!(shapes(&sent), [(1, vec![0]), (1, vec![1])]);
+    let size = bytes_of(&sent[0]).len();
+    assert!((15_000..15_200).contains(&size), "{size} bytes");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The relay adds producers while requests queue up on a replicated cluster, and keeps the order of each key meanwhile.
+//! The relay switches to the direct producer when records queue, and keeps the order of each key meanwhile.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use kit::*;
 
 const PARTITIONS: i32 = 24;
 
-/// With five requests in flight on a connection, this delay makes one producer too slow for the workload.
+/// With five requests in flight on a connection, this delay makes librdkafka too slow for the workload.
 fn delayed(kafka: Kafka) -> Kafka {
     for broker in kafka.brokers() {
         broker.proxy.as_ref().expect("a proxy").delay(Duration::from_millis(25));
@@ -14,29 +14,18 @@ fn delayed(kafka: Kafka) -> Kafka {
     kafka
 }
 
-fn producers(relay: &Walpost) -> u64 {
-    relay.status()["producers"]["count"].as_u64().expect("a number")
-}
-
 #[test]
-fn the_pool_grows_to_its_limit_without_duplicates_or_reordering_slow() {
+fn a_relay_that_must_keep_librdkafka_names_the_delay_and_keeps_the_order_slow() {
     let kafka = delayed(Kafka::turn_on_two_brokers());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     fixture.brokers = kafka.proxied_bootstrap();
     let workload = fixture.workload().writers(2).transactions_per_second(40);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
-    let relay = fixture.walpost("run").producer(Producer::Librdkafka).env("WALPOST_KAFKA_MAX_PRODUCERS", "3").spawn();
+    let relay = fixture.walpost("run").producer(Producer::Librdkafka).spawn();
     relay.wait_streaming();
-    assert_eq!(producers(&relay), 1);
 
     let load = workload.start();
-    wait_for(seconds(240), "a full pool", || producers(&relay) >= 3);
-    let committed = load.committed();
-    wait_for(seconds(60), "more rows, while the pool stays within its limit", || {
-        assert!(producers(&relay) <= 3);
-        load.committed() > committed + 1_000
-    });
     wait_for(seconds(60), "the shortage of connections to be named", || {
         relay.metric("walpost_warning", "connection_shortage") == Some(1.0)
     });
@@ -49,10 +38,7 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering_slow() {
     kafka.wait_arrived(&workload, &expected, seconds(60));
     let acknowledgement = relay.status()["recent"]["acknowledgement_p50_seconds"].as_f64();
     assert!(acknowledgement.is_some_and(|seconds| seconds >= 0.05), "the proxies delay each round trip by 50 ms");
-
-    // The next burst needs no new producer ids.
-    hold(seconds(2), "an idle relay keeps its producers", || producers(&relay) == 3);
-    assert_eq!(relay.metric("walpost_kafka_producers", ""), Some(3.0));
+    assert_eq!(relay.status()["producers"]["direct"], false);
     relay.stop();
     let report = kafka.verify(&workload, &expected);
     report.assert_at_least_once();
@@ -60,14 +46,14 @@ fn the_pool_grows_to_its_limit_without_duplicates_or_reordering_slow() {
 }
 
 #[test]
-fn the_direct_producer_replaces_an_exhausted_pool_without_duplicates_or_reordering_slow() {
+fn the_direct_producer_replaces_librdkafka_under_load_without_duplicates_or_reordering_slow() {
     let kafka = delayed(Kafka::turn_on_two_brokers());
     let postgres = Postgres::start_major(MAJOR);
     let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     fixture.brokers = kafka.proxied_bootstrap();
     let workload = fixture.workload().writers(2).transactions_per_second(40);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
-    let start = || fixture.walpost("run").env("WALPOST_KAFKA_MAX_PRODUCERS", "1").spawn();
+    let start = || fixture.walpost("run").producer(Producer::Auto).spawn();
     let is_direct = |relay: &Walpost| relay.status()["producers"]["direct"] == true;
     let relay = start();
     relay.wait_streaming();
@@ -105,7 +91,7 @@ fn a_switch_of_the_producer_survives_kills_and_a_frozen_broker() {
     let proxy = kafka.brokers()[1].proxy.as_ref().expect("a proxy");
     let load = workload.start();
     let start_until_switch = || {
-        let relay = fixture.walpost("run").env("WALPOST_KAFKA_MAX_PRODUCERS", "1").spawn();
+        let relay = fixture.walpost("run").producer(Producer::Auto).spawn();
         relay.wait_log("the direct producer takes over", seconds(120));
         relay
     };
@@ -147,14 +133,13 @@ fn two_shards_switch_their_producers_with_tls_and_scram_and_keep_them_under_a_qu
     let workload = fixture.workload().writers(2).transactions_per_second(60).largest_transaction(10);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, 2 * PARTITIONS, &[]));
     let run = fixture.walpost("run").scram_user(&kafka, &authority).env("WALPOST_BROKERS", kafka.proxied_bootstrap());
-    let relay = run.env("WALPOST_KAFKA_MAX_PRODUCERS", "1").spawn();
+    let relay = run.producer(Producer::Auto).spawn();
     relay.wait_streaming();
 
     let load = workload.start();
     let switches = |to: &str| relay.log().matches(&format!("{to} takes over")).count();
     wait_for(seconds(120), "both shards to switch", || switches("the direct producer") == 2);
     kafka.configure("users", SCRAM_USER, "producer_byte_rate=30000");
-    // This is longer than the direct producer may deliver less for any other reason.
     let throttled = || relay.metric("walpost_kafka_throttled_seconds_total", "").unwrap_or_default();
     wait_for(seconds(120), "the quota to delay the relay", || throttled() > 30.0);
     let expected = load.stop();
@@ -194,12 +179,10 @@ fn the_direct_producer_replaces_librdkafka_in_a_large_backlog_but_not_in_a_small
     let mut workload = fixture.workload().largest_transaction(1_000);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
     let mut expected = Vec::new();
-    for (rows, switches) in [(2_000, 0), (50_000, 1)] {
+    for (rows, switches) in [(10, 0), (50_000, 1)] {
         workload = workload.rows(rows);
         expected.extend(workload.run());
-        let is_late = "select max(created_at) < now() - interval '3 s' from outbox_messages";
-        wait_for(seconds(10), "the rows to be late", || fixture.sql().is_true(is_late));
-        let relay = fixture.walpost("run").spawn();
+        let relay = fixture.walpost("run").producer(Producer::Auto).spawn();
         kafka.wait_arrived(&workload, &expected, seconds(120));
         assert_eq!(relay.log().matches("takes over").count(), switches, "{}", relay.log_tail());
         assert_eq!(relay.status()["producers"]["direct"], switches == 1);
@@ -235,18 +218,21 @@ fn a_backlog_of_two_shards_keeps_its_order_around_a_parked_message_slow() {
 }
 
 #[test]
-fn unreplicated_topics_get_one_producer_slow() {
+fn a_backfill_switches_on_a_slow_broker_that_lists_one_replica_slow() {
     let kafka = delayed(Kafka::builder().heap("256m").proxied().start());
     let postgres = Postgres::start_major(MAJOR);
-    let mut fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
+    let mut fixture = OutboxFixture::without_setup(&postgres, &kafka, TablePreset::Walpost);
     fixture.brokers = kafka.proxied_bootstrap();
-    let workload = fixture.workload().writers(2).transactions_per_second(40);
+    let workload = fixture.workload().rows(30_000).largest_transaction(1_000);
     workload.topics().iter().for_each(|topic| kafka.create_topic(topic, PARTITIONS, &[]));
-    let relay = fixture.walpost("run").spawn();
-    let load = workload.start();
-    relay.wait_published(200, seconds(60));
-    hold(seconds(5), "one producer", || producers(&relay) == 1);
-    load.stop();
+    let expected = workload.run();
+    fixture.walpost("setup").succeeds(seconds(30));
+    let backfill = fixture.walpost("backfill --where-unpublished --yes").producer(Producer::Auto);
+    let output = backfill.succeeds(seconds(120));
+    assert_eq!(output.stderr.matches("the direct producer takes over").count(), 1, "{output:?}");
+    let report = kafka.verify(&workload, &expected);
+    report.assert_at_least_once();
+    assert!(report.repeated.is_empty(), "{report}");
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl OpenBatchEstimate {
         self.is_lingering(limits, now) && self.bytes + bytes <= limits.bytes
     }
 
-    pub(crate) fn is_lingering(self, limits: LingerAndBatchSize, now: Instant) -> bool {
+    fn is_lingering(self, limits: LingerAndBatchSize, now: Instant) -> bool {
         now <= self.started + limits.linger.max(SHORTEST_BURST)
     }
 

@@ -1,7 +1,7 @@
 //! Lets partitions take turns on a connection, in the order of their oldest records. This module does no I/O.
 //!
 //! librdkafka serves waiting partitions in no particular order, so that one of them can wait several times as long as
-//! the average, and delay the watermark. A partition that waits here instead can also move to a new producer at once.
+//! the average, and delay the watermark.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const TURN_MAX: Duration = Duration::from_secs(1);
 /// A topic, and the number of one of its partitions.
 pub(crate) type PartitionId = (TopicIndex, u32);
 
-/// The partitions that use one producer's connection to one broker, and those that wait for it.
+/// The partitions that use the producer's connection to one broker, and those that wait for it.
 #[derive(Default)]
 pub(crate) struct ConnectionPartitions {
     /// The partitions that have records in flight, with the start of their turns.
@@ -24,24 +24,20 @@ pub(crate) struct ConnectionPartitions {
     /// The partitions that wait for a turn, with the tickets of their oldest records. An entry is out of date if that
     /// record has moved to another queue. The sink then wakes the partition needlessly, once.
     waiting: BTreeSet<(usize, PartitionId)>,
-    /// Whether the broker has acknowledged a record of this producer.
-    pub has_delivered: bool,
+    /// The time of the latest acknowledgement for one of the busy partitions.
+    pub acknowledged_at: Option<Instant>,
 }
 
 impl ConnectionPartitions {
-    /// Returns the number of partitions that are busy or waiting.
-    pub(crate) fn partitions(&self) -> usize {
-        self.busy.len() + self.waiting.len()
-    }
-
     /// `turns` is the connection's limit of busy partitions.
     pub(crate) fn is_full(&self, turns: usize, now: Instant) -> bool {
         self.busy.iter().nth_back(turns.saturating_sub(1)).is_some_and(|(since, _)| now < *since + TURN_MAX)
     }
 
-    /// Returns the start of the oldest turn.
-    pub(crate) fn busy_since(&self) -> Option<Instant> {
-        self.busy.first().map(|(since, _)| *since)
+    /// Returns since when the busy partitions have had no acknowledgement.
+    pub(crate) fn silent_since(&self) -> Option<Instant> {
+        let &(busy_since, _) = self.busy.first()?;
+        Some(self.acknowledged_at.map_or(busy_since, |at| at.max(busy_since)))
     }
 
     pub(crate) fn has_waiting(&self) -> bool {
@@ -61,9 +57,5 @@ impl ConnectionPartitions {
     pub(crate) fn end_turn(&mut self, partition: PartitionId, since: Instant) -> Option<PartitionId> {
         self.busy.remove(&(since, partition));
         self.waiting.pop_first().map(|(_, next)| next)
-    }
-
-    pub(crate) fn forget_waiting(&mut self) {
-        self.waiting.clear();
     }
 }
