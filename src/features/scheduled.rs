@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::config::Outbox;
 use crate::database::catalog::TableFacts;
 use crate::database::catalog::scheduled::{self, ScheduledTable};
@@ -29,7 +31,7 @@ use waiting::WaitingRows;
 pub(crate) const APPLICATION_NAME: &str = "walpost scheduler";
 /// The number of rows that a full batch releases or rejects. It equals `batch_size` in `sql/017_release.sql`.
 pub(crate) const BATCH_ROWS: i64 = 1000;
-/// The pause after a full batch, in which ordinary events do not have to queue behind released ones.
+/// The longest pause after a full batch, and the shortest between two rounds that are not full.
 pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
 /// A row that has been due for this long is reported.
 pub(crate) const LATE_SECONDS: f64 = 60.0;
@@ -81,6 +83,12 @@ impl DueEvents {
         }
         Ok(total)
     }
+}
+
+/// Returns the pause after a full batch that `began` at this time. Ordinary events then do not have to queue behind
+/// released ones, and the release uses at most half of one core of the server unless the batches are slow.
+fn pause_after_batch(began: Instant) -> Duration {
+    began.elapsed().min(BATCH_PAUSE)
 }
 
 /// Returns the statement after which a release writes the times without a zone as the application does.

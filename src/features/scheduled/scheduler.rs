@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
 use super::waiting::served_tables;
-use super::{APPLICATION_NAME, BATCH_PAUSE, DueEvents, cannot_release, late_row};
+use super::{APPLICATION_NAME, BATCH_PAUSE, DueEvents, cannot_release, late_row, pause_after_batch};
 use crate::config::{Outbox, Settings};
 use crate::database::catalog::TableFacts;
 use crate::database::catalog::scheduled::{self, CatalogEntry};
@@ -207,6 +207,7 @@ impl ReleaseTask {
     /// Returns the pause before the next round, and whether this one has left out some work.
     async fn release_batches(&mut self, session: &SqlSession, problems: &mut Vec<Diagnosis>) -> (Duration, bool) {
         let slot = &*self.settings.postgres.slot;
+        let began = Instant::now();
         let mut was_full = false;
         let mut is_partial = false;
         let mut pause = RELEASE_EVERY;
@@ -230,7 +231,7 @@ impl ReleaseTask {
                 Err(error) => problems.push(self.cannot_release(&error.text(), "run `walpost setup` as the owner")),
             }
         }
-        (if was_full { BATCH_PAUSE } else { pause }, is_partial)
+        (if was_full { pause_after_batch(began) } else { pause }, is_partial)
     }
 
     fn warn(&mut self, problem: &Diagnosis) {
