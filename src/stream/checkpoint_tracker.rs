@@ -18,8 +18,8 @@ const CHECKPOINT_WITHIN: Duration = Duration::from_secs(30);
 /// are confirmed without a checkpoint. That protects the server's disk, but a restart then finds a gap. The limit is
 /// lower if the slot would otherwise use up more than half of its `safe_wal_size`.
 const RETAINED_BYTES_MAX: u64 = 1 << 30;
-/// The number of checkpoints that follow settled rows. The first covers the rows, and two more move the horizon past
-/// them.
+/// The number of checkpoints that follow settled rows. The first covers the rows, and two more move the *horizon*
+/// past them, which is the transaction id from which a recovery would read the table.
 const CHECKPOINTS_AFTER_ROWS: u8 = 3;
 
 /// Tracks the recorded and the confirmed position, and decides when the next checkpoint is due.
@@ -57,8 +57,8 @@ impl CheckpointTracker {
         }
     }
 
-    /// Records that rows have left the window. A row that is skipped as it is read never enters the window, and counts
-    /// only as WAL.
+    /// Records that rows have left the window. A row that an earlier session has delivered counts too. Any other
+    /// skipped row counts only as WAL.
     pub(super) fn on_rows_settled(&mut self) {
         self.owed = CHECKPOINTS_AFTER_ROWS;
     }
@@ -98,7 +98,7 @@ impl CheckpointTracker {
         self.writing.is_some() && now - self.requested_at > CHECKPOINT_WITHIN
     }
 
-    /// Confirms `confirmable` without a checkpoint if an overdue write retains too much WAL.
+    /// Lets the next status update confirm `confirmable` without a checkpoint if an overdue write retains too much WAL.
     pub(super) fn confirm_if_overdue(&mut self, confirmable: Lsn, now: Instant) {
         let Some(writing) = self.writing else { return };
         if !self.is_overdue(now) {

@@ -1,8 +1,8 @@
 //! The control connection: an SQL session that stays open beside the stream, on a task of its own.
 //!
-//! It commits confirmed positions to `walpost.checkpoint`, watches the slot, and is the first to hear that the server
-//! shuts down. Losing it never disturbs the stream: it reconnects automatically. Requests go in and events come out
-//! through channels, so the relay's loop never waits for SQL.
+//! It commits positions to `walpost.checkpoint` before they are confirmed, watches the slot, and is the first to hear that
+//! the server shuts down. It reconnects automatically, and meanwhile the stream pauses only if it needs an answer. Requests
+//! go in and events come out through channels, so the relay's loop never waits for SQL.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -151,7 +151,8 @@ impl ControlConnection {
         ControlConnection { requests, events, questions: None, task: tokio::spawn(worker(received, sender)) }
     }
 
-    /// Sends the questions about transactions to `questions`, so that they do not wait for the other requests.
+    /// Sends the questions about transactions to `questions`, so that they do not wait for the other requests. The
+    /// worker answers none of them itself.
     pub(crate) fn with_questions(mut self, questions: mpsc::UnboundedSender<TransactionQuestion>) -> ControlConnection {
         self.questions = Some(questions);
         self
@@ -159,7 +160,7 @@ impl ControlConnection {
 
     /// Sends a request, whose result arrives as a [`ControlConnectionEvent`].
     pub fn request(&self, request: ControlConnectionRequest) {
-        // A failure can be ignored, because the session ends if the task has ended.
+        // A failure can be ignored, because the task ends only after an event or a request that ends the session.
         match (request, &self.questions) {
             (ControlConnectionRequest::Ask(question), Some(questions)) => _ = questions.send(question),
             (request, _) => _ = self.requests.send(request),

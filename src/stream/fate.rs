@@ -1,7 +1,8 @@
 //! Decides what becomes of each row. [`fate_of`] makes that decision, and [`Publisher::accept`] carries it out.
 //!
-//! Only one thing can change a row's fate afterwards. If Kafka rejects its record, `on_poison` or `on_route_error`
-//! applies, as `src/stream/publisher/failures.rs` describes.
+//! The fate can still change in two ways. If Kafka rejects the record, `on_poison` or `on_route_error` applies, as
+//! `src/stream/publisher/failures.rs` describes. If the check of a topic or the statement that stores the row objects,
+//! the publisher stops, and the row stays in the WAL.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -128,7 +128,9 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
         self.window.tracker.keepalive(wal_end);
     }
 
-    /// Returns the highest position that may be confirmed, given that the stream has reached `received`.
+    /// Returns the highest position that may be confirmed, given that the stream has reached `received`. That is the
+    /// watermark, except that a parked or waiting row holds the position until the stream has passed the transaction
+    /// that stored it. A promoted standby then has either the row or its stored copy.
     pub(crate) fn confirmable(&mut self, received: Lsn) -> Lsn {
         // The checkpoints after the parked rows may have been written while the stream had yet to pass their commit.
         self.rows_settled |= self.parking.pass(received);

@@ -137,7 +137,8 @@ impl<'a, S: Transport> Session<'a, S> {
         }
     }
 
-    /// Streams until the session is over, and returns what the next session inherits.
+    /// Streams until the session is over, and returns what the next session inherits. The handover confirms no
+    /// further position.
     pub async fn run(mut self) -> (SessionEnd, SessionCarryover) {
         self.report_parked();
         let end = self.stream_rows().await.unwrap_or_else(SessionEnd::Failed);

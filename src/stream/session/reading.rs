@@ -182,6 +182,7 @@ impl<S: Transport> Session<'_, S> {
                 self.read_state.next_row = Some(StreamPosition { commit_lsn: final_lsn, ordinal: 0 });
             }
             SourceEvent::Row(row) => self.on_row(row, now)?,
+            // These are the reports of updates, and the rows that an update has taken out of the row filter.
             SourceEvent::Skipped(positions) => {
                 if let Some(position) = self.next_position()? {
                     let ordinal = position.ordinal + positions;
@@ -250,6 +251,7 @@ fn request_for(kind: RowKind, row: &Row) -> Option<ControlConnectionRequest> {
     match kind {
         RowKind::Event | RowKind::Foreign => None,
         RowKind::Unknown(oid) => Some(ControlConnectionRequest::Identify(oid)),
+        // Postgres sends events under the name of a parent table, so the session must end.
         RowKind::Mixed => {
             let ancestor = TableName::qualified(&row.relation.schema, &row.relation.name);
             Some(ControlConnectionRequest::RecordAncestor(ancestor))
