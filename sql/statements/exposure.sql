@@ -34,10 +34,9 @@ SELECT concat('GRANT ' || what || ' TO ' || heirs || '; ', 'REVOKE ', what, ' FR
 FROM grouped ORDER BY 1
 
 -- name: revoke
--- Runs the revocations. The placeholder is_wanted is a condition for doing so.
+-- Runs the revocations.
 DECLARE revocation record;
 BEGIN
-    IF NOT (is_wanted) THEN RETURN; END IF;
     FOR revocation IN
         revocations
     LOOP
@@ -58,6 +57,11 @@ WHERE is_new AND acl.grantee <> c.relowner AND NOT EXISTS (SELECT FROM pg_roles 
 -- name: is_store
 -- A condition on the row c of pg_class: it is a table of the schema walpost that holds events.
 c.relname IN ('parked_messages', 'joining_rows') AND c.relnamespace = to_regnamespace('walpost')
+
+-- name: is_in_new_schema
+-- A condition on the row c of pg_class: it can hold events, and no slot has been set up yet.
+(is_store OR c.oid = 'walpost.updated_rows'::regclass)
+    AND NOT EXISTS (SELECT FROM walpost.checkpoint)
 
 -- name: parts
 -- Lists the partitions of the tables outbox_oids at all levels, each with its outbox. This locks no table.

@@ -46,12 +46,12 @@ BEGIN
     IF NOT has_function_privilege(relay_text, to_regprocedure('walpost.release_scheduled(regclass, name)'), 'EXECUTE') THEN
         GRANT EXECUTE ON FUNCTION walpost.release_scheduled(regclass, name) TO relay;
     END IF;
-    insert_grants
+    GRANT INSERT ON TABLE outbox_messages TO relay;
+    sequence_grants
 END
 
--- name: insert_grants
--- Lets the role relay insert into the outbox, which need not own the sequence of a default.
-GRANT INSERT ON TABLE outbox_messages TO relay;
+-- name: sequence_grants
+-- Lets the role relay_text use the sequences of an insert into the outbox, which need not own the sequence of a default.
 FOR sequence IN
     SELECT seqrelid FROM pg_sequence JOIN pg_depend ON classid = 'pg_class'::regclass AND objid = seqrelid
     WHERE refclassid = 'pg_class'::regclass AND refobjid = outbox_text::regclass

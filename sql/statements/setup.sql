@@ -52,8 +52,20 @@ creation
 END IF; END
 
 -- name: table_if_missing
+-- The setting tells the later statements of the migration that the table is new.
 BEGIN IF to_regclass(table_text) IS NULL THEN
 creation
+PERFORM set_config('walpost.created_' || table_text::regclass::oid, 'true', false);
+END IF; END
+
+-- name: is_new_partition
+-- A condition on the row c of pg_class: this run of the migration has created its parent.
+c.oid IN (SELECT inhrelid FROM pg_inherits WHERE current_setting('walpost.created_' || inhparent, true) = 'true')
+
+-- name: if_table_is_new
+BEGIN IF current_setting('walpost.created_' || table_text::regclass::oid, true) = 'true' THEN
+creation
+PERFORM set_config('walpost.created_' || table_text::regclass::oid, '', false);
 END IF; END
 
 -- name: payload_limit_if_missing
@@ -66,9 +78,7 @@ END IF; END
 -- A developer's database and that of a test rarely have the roles of production.
 BEGIN IF EXISTS (SELECT FROM pg_roles WHERE rolname = role_text) THEN
 granting
-ELSE
-    RAISE NOTICE USING MESSAGE = 'role ' || role_text || ' does not exist, so it gets no privileges';
-END IF; END
+ELSE RAISE NOTICE USING MESSAGE = 'role ' || role_text || ' does not exist, so it gets no privileges'; END IF; END
 
 -- name: entry_if_missing
 -- A framework's reset drops the tables but keeps the publication. The first lock serializes this with a relay's setup.

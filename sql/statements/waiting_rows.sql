@@ -249,9 +249,13 @@ FROM pg_roles r, pg_class c WHERE r.rolname = coalesce($1::text::name, current_u
 
 -- name: grants
 -- Lets the role relay release the waiting rows of an outbox. Locking a row takes the privilege to update a column.
+GRANT SELECT, INSERT, DELETE, UPDATE (due_column) ON TABLE outbox_messages TO relay;
+
+-- name: list_grants
+GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.waiting_rows TO relay;
+
+-- name: sequence_grants
 DECLARE sequence regclass;
 BEGIN
-    GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE walpost.waiting_rows TO relay;
-    GRANT SELECT, DELETE, UPDATE (due_column) ON TABLE outbox_messages TO relay;
-    insert_grants
+    sequence_grants
 END

@@ -36,6 +36,7 @@ mod pre_slot_rows;
 mod print;
 mod reshard;
 mod scheduled;
+mod script;
 mod slot;
 mod tables;
 mod updates;
@@ -140,8 +141,7 @@ impl SetupArgs {
             Err(error) if self.print => {
                 print::comment(out, &error.to_string())?;
                 let scheduled = self.plan_scheduled(None, &Outbox::declared(settings)).await?;
-                self.print_offline(settings, out)?;
-                scheduled.print(self, out)
+                self.print_offline_with(settings, scheduled, out)
             }
             Err(error) => Err(error),
         }

@@ -72,17 +72,20 @@ impl OptionalObject {
                 let words = [outbox, ("payload", &quote_ident(&payload.name)), ("text", measured_as)];
                 let lock = setup_plan::lock_briefly(table, "ACCESS EXCLUSIVE");
                 let sql = lock + &fill(include_str!("../../../sql/121_payload_limit.sql"), &words);
-                step("payload size limit", sql).map(SetupStep::in_transaction)
+                let effect =
+                    format!("ALTER TABLE {table} ADD a CHECK constraint that limits new payloads to 900,000 bytes");
+                step("payload size limit", sql).map(|step| step.in_transaction().announcing(effect))
             }
         }
     }
 }
 
 impl Setup<'_> {
-    pub(super) async fn install(&mut self, outbox: &Outbox) -> Fallible {
+    /// Returns the quoted name of the table and a step for each of [`SetupArgs::single_step_objects`], if there are any.
+    pub(super) async fn plan_installation(&mut self, outbox: &Outbox) -> Fallible<Option<(String, Vec<SetupStep>)>> {
         let objects = self.args.single_step_objects();
         if objects.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         if outbox.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
             return refuse(
@@ -100,21 +103,12 @@ impl Setup<'_> {
         // If one object cannot be installed, none is.
         let steps: Fallible<Vec<SetupStep>> =
             objects.iter().map(|object| object.step(table, &facts, &table_name)).collect();
-        for (object, step) in objects.iter().zip(steps?) {
-            if self.args.print {
-                writeln!(self.out, "\n-- {}\n{}", step.title, step.script())?;
-                match object {
-                    OptionalObject::Record => writeln!(self.out, "{}", setup_plan::sequence_rights(&name))?,
-                    OptionalObject::Emit => {
-                        writeln!(
-                            self.out,
-                            "-- A relay refuses to stream until a superuser has run sql/124_emit_rights.sql."
-                        )?;
-                    }
-                    OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
-                }
-                continue;
-            }
+        Ok(Some((name, steps?)))
+    }
+
+    pub(super) async fn install(&mut self, outbox: &Outbox) -> Fallible {
+        let Some((name, steps)) = self.plan_installation(outbox).await? else { return Ok(()) };
+        for (object, step) in self.args.single_step_objects().iter().zip(steps) {
             match self.run_step(&step, None).await {
                 // duplicate_object means that the constraint exists.
                 Err(error) if step_failed_with(&error, "42710") => writeln!(self.out, "{}: exists", step.title)?,
@@ -129,7 +123,7 @@ impl Setup<'_> {
         let client = self.client;
         let out = &mut self.out;
         match object {
-            OptionalObject::Record if client.batch_execute(&setup_plan::sequence_rights(table)).await.is_err() => {
+            OptionalObject::Record if client.batch_execute(&setup_plan::sequence_rights(table).sql).await.is_err() => {
                 writeln!(
                     out,
                     "warning: this role may not grant privileges on the sequences of {table}, on which callers of \

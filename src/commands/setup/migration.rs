@@ -1,12 +1,13 @@
 //! `walpost setup --print --without-slot` prints SQL for a framework's migration. It does not depend on what the
-//! database already has, and each statement can run in the framework's transaction and again after a reset.
+//! database already has, and each statement can run in the framework's transaction and again after a reset. It
+//! creates the current format of the schema `walpost`, and leaves the upgrade of an earlier one to `walpost setup`.
 
 use std::io::Write;
 
 use super::print::comment;
 use super::{APPLICATION_NAME, OptionalObject, SetupArgs};
 use crate::config::{Outbox, Preset, Settings, Table};
-use crate::database::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep};
+use crate::database::catalog::setup_plan::{self, CurrentState, SetupObjectKind, SetupStep, schema};
 use crate::database::catalog::{self, COLUMN_LISTS, TableFacts, columns, exposure, update_trigger};
 use crate::failure::Fallible;
 use crate::features::recovery::new_tables;
@@ -14,7 +15,7 @@ use crate::names::{TablePattern, quote_ident, quote_literal};
 use crate::{connect, sql};
 
 impl SetupArgs {
-    pub(super) async fn print_migration(&self, settings: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
+    pub async fn print_migration(&self, settings: &Settings, out: &mut (dyn Write + Send)) -> Fallible {
         let session = connect::postgres(settings, APPLICATION_NAME).await.ok();
         let outbox = &Outbox::declared(settings);
         let client = session.as_ref().map(|(_, session)| &session.client);
@@ -22,10 +23,9 @@ impl SetupArgs {
         let first = outbox.reference_table();
         let name = TablePattern::parse(&first.own.name)?.literal();
         let wanted = setup_plan::DesiredState { without_table: true, ..self.wanted(&first, &name) };
-        // An earlier version stands for any state of the schema, and gives its roles the privileges on added tables.
-        let mut steps =
-            setup_plan::plan(&wanted, &CurrentState { schema_version: Some(0), ..CurrentState::default() }).steps;
-        steps.retain(|step| step.kind != SetupObjectKind::Slot);
+        let mut plan = setup_plan::plan(&wanted, &CurrentState::default());
+        let steps = &mut plan.steps;
+        steps.retain(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot));
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
             step.sql = block(statement!(setup, publication_if_missing), outbox, &[("creation", &step.sql)]);
         }
@@ -45,13 +45,13 @@ impl SetupArgs {
             tables.push((table.clone(), facts));
         }
         steps.extend(self.waiting_rows_steps(&tables));
+        let facts: Vec<&TableFacts> = tables.iter().map(|(_, facts)| facts).collect();
+        let own_tables = SetupStep::todo(SetupObjectKind::Schema, "schema walpost".to_owned(), schema::tables());
+        steps.splice(0..0, [own_tables, exposure::close_after_migration(&facts)]);
+        plan.notes.clear();
+        scheduled.add_to(&mut plan);
         comment(out, "The objects that walpost needs. `walpost setup` or `walpost run --setup` creates the slot.")?;
-        for step in &steps {
-            writeln!(out)?;
-            comment(out, &step.title)?;
-            writeln!(out, "{}", self.portable(step).sql.trim_end())?;
-        }
-        scheduled.print(self, out)
+        self.write_plan(&plan, out)
     }
 
     fn table_steps(&self, table: &Table, facts: &TableFacts, is_found: bool) -> Fallible<Vec<SetupStep>> {
@@ -71,11 +71,12 @@ impl SetupArgs {
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Publication) {
             let words = [("outbox_messages", &*name), ("table_text", &quote_literal(&name)), ("table_entry", &entry)];
-            step.sql = block(statement!(setup, entry_if_missing), table, &words);
+            let sql = block(statement!(setup, entry_if_missing), table, &words);
+            let effect = format!("ALTER PUBLICATION {} ADD TABLE {entry}", quote_ident(&table.postgres.publication));
+            *step = SetupStep::todo(step.kind, step.title.clone(), sql).announcing(effect);
         }
         for step in steps.iter_mut().filter(|step| step.kind == SetupObjectKind::Table) {
-            let creation = format!("{}\n{}", step.sql, new_tables::note_statement(table, &name));
-            step.sql = unless_present(statement!(setup, table_if_missing), &name, &creation);
+            *step = self.table_creation(table, &name, step);
         }
         if table.postgres.update_trigger {
             // The script creates the schema walpost. With the function in it, dropping a created table and that schema
@@ -85,20 +86,35 @@ impl SetupArgs {
                 false => update_trigger::installation(&facts.table_name()),
             });
         }
-        let title = format!("no role reads events that {name} hides from it");
-        let closing = SetupStep::todo(SetupObjectKind::Piece, title, exposure::close_existing_tables(&name));
-        steps.push(closing);
         for object in self.single_step_objects().iter().filter(|_| table.listed.entry == 0) {
             let mut step = object.step(table, facts, &facts.table_name())?;
-            if *object == OptionalObject::Record {
-                step.sql += &format!("\n{}", setup_plan::sequence_rights(&name));
-            }
             if *object == OptionalObject::PayloadLimit {
                 step.sql = unless_present(statement!(setup, payload_limit_if_missing), &name, &step.sql);
             }
             steps.push(step);
+            if *object == OptionalObject::Record {
+                steps.push(setup_plan::sequence_rights(&name));
+            }
         }
         Ok(steps)
+    }
+
+    /// Returns `planned` in a form that can run repeatedly. The migration's one closing step covers the new partitions.
+    fn table_creation(&self, table: &Table, name: &str, planned: &SetupStep) -> SetupStep {
+        // The script of the table has a guard of its own.
+        let lines: Vec<&str> =
+            planned.pieces()[0].sql.lines().filter(|line| !line.contains("$walpost_table$")).collect();
+        let sql = unless_present(statement!(setup, table_if_missing), name, &lines.join("\n"));
+        let creation = SetupStep::todo(planned.kind, planned.title.clone(), sql);
+        let title = format!("the note that {name} is new, so that its first rows are published");
+        let mut afterwards = SetupStep::todo(SetupObjectKind::Piece, title, new_tables::note_statement(table, name));
+        if self.partition_by.is_some() {
+            let rights = setup_plan::sequence_rights(name);
+            afterwards.sql += &format!("\n{}", rights.sql);
+            afterwards.effects = rights.effects;
+        }
+        afterwards.sql = unless_present(statement!(setup, if_table_is_new), name, &afterwards.sql);
+        SetupStep::joined(planned.kind, planned.title.clone(), vec![creation, afterwards])
     }
 }
 

@@ -1,17 +1,17 @@
-//! `walpost setup --print` prints the plan as SQL for a migration, and changes nothing.
+//! `walpost setup --print` prints the plan as SQL for a migration, and changes nothing. [`super::script`] lays it out.
 
 use std::io::{self, Write};
 use std::sync::Arc;
 
-use super::{Setup, SetupArgs, updates};
+use super::scheduled::ScheduledPlan;
+use super::{OptionalObject, Setup, SetupArgs, updates};
 use crate::config::{ListedTable, Outbox, Settings, Table, TableState};
 use crate::database::catalog::server::{OLDEST_VERSION, ServerFacts};
 use crate::database::catalog::setup_plan::{self, CurrentState, DesiredState, SetupObjectKind, SetupPlan, SetupStep};
 use crate::database::catalog::{PublicationFacts, TableFacts};
 use crate::database::slot_admin::inspect_table;
 use crate::failure::Fallible;
-use crate::names::{TableName, TablePattern, quote_literal};
-use crate::sql;
+use crate::names::{TableName, TablePattern};
 
 impl Setup<'_> {
     /// Prints `plan`. If the slot is shared, the steps of each table are added before the slot.
@@ -50,14 +50,49 @@ impl Setup<'_> {
             steps.extend(missing.into_iter().filter(|step| !steps.contains(step)).collect::<Vec<_>>());
         }
         add_steps(&mut plan, steps);
+        if outbox.postgres.slot == outbox.postgres.outbox_name() {
+            self.add_optional_steps(outbox, &mut plan).await?;
+        }
         comment(self.out, &format!("walpost setup, for PostgreSQL {}", server.version_text))?;
         self.args.write_plan(&plan, self.out)
+    }
+
+    /// Prints the steps that the shards have in common, after the script of each.
+    pub(super) async fn print_optional_steps(&mut self, outbox: &Outbox) -> Fallible {
+        let mut plan = SetupPlan { steps: Vec::new(), notes: Vec::new(), replication_note_index: None };
+        self.add_optional_steps(outbox, &mut plan).await?;
+        self.args.write_plan(&plan, self.out)
+    }
+
+    /// Adds the objects of `--install`, and those for rows that are not due yet.
+    async fn add_optional_steps(&mut self, outbox: &Outbox, plan: &mut SetupPlan) -> Fallible {
+        if let Some((table, steps)) = self.plan_installation(outbox).await? {
+            plan.steps.extend(steps);
+            if self.args.install.contains(&OptionalObject::Record) {
+                plan.steps.push(setup_plan::sequence_rights(&table));
+            }
+        }
+        if self.args.install.contains(&OptionalObject::Emit) {
+            plan.notes.push("a relay refuses to stream until a superuser has run sql/124_emit_rights.sql".to_owned());
+        }
+        plan.steps.extend(self.plan_waiting_rows(outbox).await?.concat());
+        self.args.plan_scheduled(Some(self.client), &Outbox::declared(outbox)).await?.add_to(plan);
+        Ok(())
     }
 }
 
 impl SetupArgs {
     /// Prints every step for an empty database, in a form that all supported versions accept.
     pub fn print_offline(&self, settings: &Settings, out: &mut dyn Write) -> Fallible {
+        self.print_offline_with(settings, ScheduledPlan::default(), out)
+    }
+
+    pub(super) fn print_offline_with(
+        &self,
+        settings: &Settings,
+        scheduled: ScheduledPlan,
+        out: &mut dyn Write,
+    ) -> Fallible {
         let outbox = &Outbox::declared(settings);
         let first = outbox.reference_table();
         let table = TablePattern::parse(&first.own.name)?.literal();
@@ -75,6 +110,7 @@ impl SetupArgs {
         }
         let named = outbox.list.entries().iter().filter_map(|entry| entry.pattern.exact());
         add_steps(&mut plan, updates::all_steps(outbox, &Vec::from_iter(named.map(|name| in_schema(name, "public")))));
+        scheduled.add_to(&mut plan);
         self.write_plan(&plan, out)
     }
 
@@ -83,21 +119,13 @@ impl SetupArgs {
         DesiredState { add_row_filter: true, without_shared_grants: true, ..self.wanted(table, name) }
     }
 
-    /// Returns the step in a form that also runs on a server without the role of `--grants`.
-    pub(super) fn portable(&self, step: &SetupStep) -> SetupStep {
-        let mut step = step.clone();
-        if step.kind == SetupObjectKind::Grants
-            && let Some(role) = &self.grants
-        {
-            let words = [("role_text", &*quote_literal(role)), ("granting", &step.sql)];
-            step.sql = sql::block(statement!(setup, grants_if_role_exists), &words);
+    pub(super) fn write_plan(&self, plan: &SetupPlan, out: &mut dyn Write) -> Fallible {
+        self.write_script(&plan.steps, out)?;
+        for note in &plan.notes {
+            writeln!(out)?;
+            comment(out, &format!("note: {note}"))?;
         }
-        step
-    }
-
-    fn write_plan(&self, plan: &SetupPlan, out: &mut dyn Write) -> Fallible {
-        let steps = plan.steps.iter().map(|step| self.portable(step)).collect();
-        write_plan(&SetupPlan { steps, ..plan.clone() }, out)
+        Ok(())
     }
 }
 
@@ -113,33 +141,6 @@ fn in_schema(table: &TableName, default: &str) -> TableName {
 fn add_steps(plan: &mut SetupPlan, steps: Vec<SetupStep>) {
     plan.steps
         .extend(steps.into_iter().filter(|step| !matches!(step.kind, SetupObjectKind::Schema | SetupObjectKind::Slot)));
-    plan.steps.sort_by_key(|step| step.kind == SetupObjectKind::Slot);
-}
-
-fn write_plan(plan: &SetupPlan, out: &mut dyn Write) -> Fallible {
-    for step in &plan.steps {
-        writeln!(out)?;
-        if step.done {
-            comment(out, &format!("{}: exists", step.title))?;
-            continue;
-        }
-        comment(out, &step.title)?;
-        if step.kind == SetupObjectKind::Slot {
-            comment(
-                out,
-                "Run this after the statements above have committed, because a transaction that has written cannot \
-                 create a slot.",
-            )?;
-            comment(out, "Then run `walpost setup` as the relay's role. It only writes the slot's checkpoint, which")?;
-            comment(out, "`walpost backfill` needs. If you do not backfill, the first `walpost run` also writes it.")?;
-        }
-        writeln!(out, "{}", step.script())?;
-    }
-    for note in &plan.notes {
-        writeln!(out)?;
-        comment(out, &format!("note: {note}"))?;
-    }
-    Ok(())
 }
 
 /// Writes a SQL comment. Line breaks are replaced, so that a name cannot end the comment.
@@ -154,14 +155,10 @@ mod tests {
     #[test]
     fn a_line_break_in_a_name_does_not_leave_its_comment() {
         let title = "table \"a\n; DROP TABLE b\"".to_owned();
-        let step =
-            SetupStep { kind: SetupObjectKind::Table, title, sql: "SELECT 1;".into(), transaction: false, done: false };
+        let step = SetupStep::todo(SetupObjectKind::Table, title.clone(), "SELECT 1;".into()).announcing(title);
+        let plan = SetupPlan { steps: vec![step], notes: vec!["x\ny".into()], replication_note_index: None };
         let mut out = Vec::new();
-        write_plan(
-            &SetupPlan { steps: vec![step], notes: vec!["x\ny".into()], replication_note_index: None },
-            &mut out,
-        )
-        .unwrap();
+        SetupArgs::default().write_plan(&plan, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         let code: Vec<&str> = text.lines().filter(|line| !line.starts_with("--") && !line.is_empty()).collect();
         assert_eq!(code, ["SELECT 1;"]);

@@ -57,7 +57,7 @@ impl Setup<'_> {
             }
         }
         if self.args.print {
-            return Ok(());
+            return if layout.is_divided() { self.print_optional_steps(outbox).await } else { Ok(()) };
         }
         // A relay reads these tables even if only another outbox has rows in them.
         if self.args.grants.is_some() && shard_layout::is_known(client).await? {

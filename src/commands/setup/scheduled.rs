@@ -1,12 +1,9 @@
 //! Plans what `setup` does for scheduled events: `--install scheduled`, and the privileges that `--grants` then adds.
 
-use std::io::Write;
-
-use super::print::comment;
 use super::{OptionalObject, Setup, SetupArgs};
 use crate::config::Outbox;
 use crate::database::catalog::scheduled::{self, CatalogEntry};
-use crate::database::catalog::setup_plan::{SetupObjectKind, SetupStep};
+use crate::database::catalog::setup_plan::{SetupObjectKind, SetupPlan, SetupStep, schema};
 use crate::database::catalog::{self, TableFacts};
 use crate::database::rows::creation_time;
 use crate::database::slot_admin::refuse;
@@ -16,7 +13,7 @@ use crate::pgoutput::oid::TIMES;
 use crate::postgres::Client;
 use crate::sql::{block, fill, indented, without_comments};
 
-pub(super) const RELEASE_FILE: &str = include_str!("../../../sql/017_release.sql");
+const RELEASE_FILE: &str = include_str!("../../../sql/017_release.sql");
 const SCHEDULED_FILE: &str = include_str!("../../../sql/125_scheduled.sql");
 /// Postgres truncates a longer name.
 const NAME_BYTES_MAX: usize = 63;
@@ -29,16 +26,9 @@ pub(super) struct ScheduledPlan {
 }
 
 impl ScheduledPlan {
-    pub(super) fn print(&self, args: &SetupArgs, out: &mut dyn Write) -> Fallible {
-        for step in &self.steps {
-            writeln!(out)?;
-            comment(out, &step.title)?;
-            writeln!(out, "{}", args.portable(step).script())?;
-        }
-        if let Some(warning) = &self.warning {
-            comment(out, warning)?;
-        }
-        Ok(())
+    pub(super) fn add_to(self, plan: &mut SetupPlan) {
+        plan.steps.extend(self.steps);
+        plan.notes.extend(self.warning);
     }
 }
 
@@ -86,7 +76,7 @@ impl SetupArgs {
 impl Setup<'_> {
     pub(super) async fn apply_scheduled(&mut self, outbox: &Outbox, plan: &ScheduledPlan) -> Fallible {
         if self.args.print {
-            return plan.print(self.args, self.out);
+            return self.args.write_script(&plan.steps, self.out);
         }
         for step in &plan.steps {
             if step.kind == SetupObjectKind::Grants {
@@ -96,7 +86,7 @@ impl Setup<'_> {
             }
         }
         if let Some(warning) = &plan.warning {
-            writeln!(self.out, "{warning}")?;
+            writeln!(self.out, "warning: {warning}")?;
         }
         Ok(())
     }
@@ -138,8 +128,15 @@ async fn check(client: Option<&Client>, outbox: &Outbox, facts: &TableFacts, nam
 fn creation(outbox: &str, scheduled: &str) -> SetupStep {
     let words = [("outbox_messages", outbox), ("outbox_messages_scheduled", scheduled)];
     let title = format!("table {scheduled} and function walpost.release_scheduled()");
-    let sql = without_comments(RELEASE_FILE) + "\n" + &fill(SCHEDULED_FILE, &words);
-    SetupStep::todo(SetupObjectKind::Piece, title, sql)
+    let table = SetupStep::todo(SetupObjectKind::Piece, title.clone(), fill(SCHEDULED_FILE, &words))
+        .announcing(format!("CREATE TABLE {scheduled} (LIKE {outbox} INCLUDING ALL), with a due time"));
+    SetupStep::joined(SetupObjectKind::Piece, title, vec![release_functions(), table])
+}
+
+/// Returns the step for the functions that both kinds of scheduled events need.
+pub(super) fn release_functions() -> SetupStep {
+    let title = "the functions that release due events".to_owned();
+    SetupStep::todo(SetupObjectKind::Piece, title, schema::condensed(RELEASE_FILE))
 }
 
 /// Returns the step that replaces only the functions, which are the same for every outbox.
@@ -150,33 +147,32 @@ pub(super) fn functions() -> SetupStep {
 }
 
 fn grants(outbox: &str, scheduled: &str, role: &str) -> SetupStep {
-    let words = [
-        ("insert_grants", &*insert_grants(outbox, role)),
-        ("outbox_messages_scheduled", scheduled),
-        ("scheduled_text", &quote_literal(scheduled)),
-        ("relay", &quote_ident(role)),
-        ("relay_text", &quote_literal(role)),
-    ];
-    let title = format!("relay privileges for role {} on {scheduled}", quote_ident(role));
-    SetupStep::todo(SetupObjectKind::Grants, title, block(statement!(scheduled, grants), &words))
-}
-
-/// Returns the statements that let a role insert into the outbox, for a block with the variable `sequence`.
-pub(super) fn insert_grants(outbox: &str, role: &str) -> String {
+    let relay = quote_ident(role);
     let words = [
         ("outbox_messages", outbox),
-        ("outbox_text", &quote_literal(outbox)),
-        ("relay", &quote_ident(role)),
+        ("sequence_grants", &sequence_grants(outbox, role)),
+        ("outbox_messages_scheduled", scheduled),
+        ("scheduled_text", &quote_literal(scheduled)),
+        ("relay", &relay),
         ("relay_text", &quote_literal(role)),
     ];
-    fill(&indented(statement!(scheduled, insert_grants), 4), &words)
+    let title = format!("relay privileges for role {relay} on {scheduled}");
+    SetupStep::todo(SetupObjectKind::Grants, title, block(statement!(scheduled, grants), &words))
+        .announcing(format!("GRANT SELECT, UPDATE, DELETE ON {scheduled} TO {relay}, if that table exists"))
+        .announcing(format!("GRANT INSERT ON {outbox} TO {relay}, and USAGE on its sequences, in the same case"))
+}
+
+/// Returns the loop that lets a role use the sequences of an insert, for a block with the variable `sequence`.
+pub(super) fn sequence_grants(outbox: &str, role: &str) -> String {
+    let words = [("outbox_text", &*quote_literal(outbox)), ("relay_text", &quote_literal(role))];
+    fill(&indented(statement!(scheduled, sequence_grants), 4), &words)
 }
 
 async fn zone_warning(client: Option<&Client>) -> Fallible<Option<String>> {
     let Some(client) = client else { return Ok(None) };
     let Some(zone) = creation_time::zone_unless_utc(client).await? else { return Ok(None) };
     Ok(Some(format!(
-        "warning: an available_at without an offset is read in the time zone of the application's session, which is \
+        "an available_at without an offset is read in the time zone of the application's session, which is \
          {zone} by default; write each time with its offset"
     )))
 }

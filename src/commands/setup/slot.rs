@@ -25,6 +25,10 @@ impl Setup<'_> {
             Err(error) if error.cause::<slot::SlotError>().is_some() && error.kind() == FailureKind::NotPermitted => {}
             Err(_) => return slots,
         }
+        // A printed script already has the remaining steps.
+        if self.args.print {
+            return slots;
+        }
         self.install(outbox).await?;
         self.prepare_waiting_rows(outbox).await?;
         self.apply_scheduled(outbox, scheduled).await?;

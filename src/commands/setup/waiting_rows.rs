@@ -3,12 +3,12 @@
 
 use std::collections::HashSet;
 
-use super::scheduled::{RELEASE_FILE, ScheduledPlan, functions, insert_grants};
+use super::scheduled::{ScheduledPlan, functions, release_functions, sequence_grants};
 use super::{Setup, SetupArgs, print};
 use crate::config::{Outbox, Table, TableState};
 use crate::database::catalog::due_column::{self, DueColumnFacts, Installation};
 use crate::database::catalog::scheduled::ScheduledTable;
-use crate::database::catalog::setup_plan::{SetupObjectKind, SetupStep};
+use crate::database::catalog::setup_plan::{ScriptPart, SetupObjectKind, SetupStep, schema};
 use crate::database::catalog::{self, TableFacts, columns};
 use crate::database::rows::{due_questions, due_zone};
 use crate::database::slot_admin::refuse_if;
@@ -17,7 +17,7 @@ use crate::failure::Fallible;
 use crate::features::scheduled::{second_table, trial};
 use crate::names::quote_ident;
 use crate::parking::waiting_rows;
-use crate::sql::{block, without_comments};
+use crate::sql::{block, fill};
 
 impl Setup<'_> {
     /// Fails if the future rows of a table would be published early, or could never be released. Once the relay can serve
@@ -76,8 +76,19 @@ impl Setup<'_> {
 
     /// Creates what the waiting rows of the outbox's tables need. The tables and the schema `walpost` must exist.
     pub(super) async fn prepare_waiting_rows(&mut self, outbox: &Outbox) -> Fallible {
+        let [needed, for_later_columns] = self.plan_waiting_rows(outbox).await?;
+        self.apply_scheduled(outbox, &ScheduledPlan { steps: needed, warning: None }).await?;
+        // Without these objects, the relay only parks the future rows.
+        match self.apply_scheduled(outbox, &ScheduledPlan { steps: for_later_columns, warning: None }).await {
+            Err(error) => self.warn_about_column(&format!("the new column available_at cannot be used yet: {error}")),
+            Ok(()) => Ok(()),
+        }
+    }
+
+    /// Returns the steps for the mapped due columns, and those for due columns that a migration has added since.
+    pub(super) async fn plan_waiting_rows(&mut self, outbox: &Outbox) -> Fallible<[Vec<SetupStep>; 2]> {
         let tables = self.existing_tables(outbox).await?;
-        self.install_waiting_rows(outbox, &tables).await?;
+        let needed = self.missing_steps(&tables).await?;
         let mut with_later_column = Vec::new();
         let mut warned_entries = HashSet::new();
         for (table, facts) in tables {
@@ -93,19 +104,15 @@ impl Setup<'_> {
                 }
             }
         }
-        // Without these objects, the relay only parks the future rows.
-        match self.install_waiting_rows(outbox, &with_later_column).await {
-            Err(error) => self.warn_about_column(&format!("the new column available_at cannot be used yet: {error}")),
-            Ok(()) => Ok(()),
-        }
+        Ok([needed, self.missing_steps(&with_later_column).await?])
     }
 
-    async fn install_waiting_rows(&mut self, outbox: &Outbox, tables: &[(Table, TableFacts)]) -> Fallible {
+    async fn missing_steps(&self, tables: &[(Table, TableFacts)]) -> Fallible<Vec<SetupStep>> {
         let mut steps = self.args.waiting_rows_steps(tables);
         if !steps.is_empty() && Installation::read(self.client).await? != Installation::Missing {
             steps.retain(|step| step.kind == SetupObjectKind::Grants);
         }
-        self.apply_scheduled(outbox, &ScheduledPlan { steps, warning: None }).await
+        Ok(steps)
     }
 
     fn warn_about_column(&mut self, warning: &str) -> Fallible {
@@ -143,9 +150,10 @@ impl SetupArgs {
             let Ok(mapping) = columns::mapping(table, facts) else { continue };
             let Some(due) = DueColumnFacts::of(table, facts, &mapping) else { continue };
             if steps.is_empty() {
-                let files = [include_str!("../../../sql/016_waiting_rows.sql"), RELEASE_FILE];
                 let title = "table walpost.waiting_rows, for rows that are not due yet".to_owned();
-                steps.push(SetupStep::todo(SetupObjectKind::Piece, title, files.map(without_comments).join("\n")));
+                let sql = schema::condensed(include_str!("../../../sql/016_waiting_rows.sql"));
+                let table = SetupStep::todo(SetupObjectKind::Piece, title.clone(), sql);
+                steps.push(SetupStep::joined(SetupObjectKind::Piece, title, vec![table, release_functions()]));
             }
             steps.extend(self.grants.as_deref().map(|role| grants(facts, &due, role)));
         }
@@ -155,12 +163,16 @@ impl SetupArgs {
 
 fn grants(facts: &TableFacts, due: &DueColumnFacts, role: &str) -> SetupStep {
     let name = facts.sql();
-    let words = [
-        ("outbox_messages", &*name),
-        ("due_column", &quote_ident(&due.column.name)),
-        ("relay", &quote_ident(role)),
-        ("insert_grants", &insert_grants(&name, role)),
+    let relay = quote_ident(role);
+    let title = format!("privileges for role {relay} to release the waiting rows of {name}");
+    let piece = |sql| SetupStep::todo(SetupObjectKind::Grants, title.clone(), sql);
+    let words = [("outbox_messages", &*name), ("due_column", &quote_ident(&due.column.name)), ("relay", &relay)];
+    let sequences =
+        block(statement!(waiting_rows, sequence_grants), &[("sequence_grants", &sequence_grants(&name, role))]);
+    let pieces = vec![
+        piece(fill(statement!(waiting_rows, grants), &words)),
+        piece(fill(statement!(waiting_rows, list_grants), &words)).in_part(ScriptPart::Walpost),
+        piece(sequences).announcing(format!("GRANT USAGE TO {relay} on the sequences of {name}")),
     ];
-    let title = format!("privileges for role {} to release the waiting rows of {name}", quote_ident(role));
-    SetupStep::todo(SetupObjectKind::Grants, title, block(statement!(waiting_rows, grants), &words))
+    SetupStep::joined(SetupObjectKind::Grants, title, pieces)
 }

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::TableFacts;
+use super::setup_plan::{ScriptPart, SetupObjectKind, SetupStep};
+use super::{RelationKind, TableFacts};
 use crate::config::{Outbox, Settings};
 use crate::diagnosis::Diagnosis;
 use crate::names::quote_literal;
@@ -46,28 +47,50 @@ pub(crate) fn outbox_oids(outbox: &Outbox, first: Option<&TableFacts>) -> Vec<u3
 
 /// Returns a block that closes the tables of a new schema `walpost`. It does nothing once a slot has been set up.
 pub(super) fn close_new_schema() -> String {
-    let is_new = format!("({} OR c.oid = 'walpost.updated_rows'::regclass)", statement!(exposure, is_store));
-    let surplus = fill(statement!(exposure, of_new_tables), &[("is_new", &is_new)]);
-    revoke_if("NOT EXISTS (SELECT FROM walpost.checkpoint)", &surplus)
+    revoke(&of_new_tables(&is_in_new_schema()))
 }
 
-/// Returns a block that closes the partitions of the quoted `table`, which has just been created.
-pub(super) fn close_new_partitions(table: &str) -> String {
+/// Returns the step that closes the partitions of the quoted `table`, which has just been created.
+pub(super) fn close_new_partitions(table: &str) -> SetupStep {
     let is_new =
         format!("c.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = {}::regclass)", quote_literal(table));
-    revoke_if("true", &fill(statement!(exposure, of_new_tables), &[("is_new", &is_new)]))
+    closing_step(&of_new_tables(&is_new), &[table.to_owned()])
 }
 
-/// Returns a block for a migration, which revokes what [`closing_statements`] would for the quoted `table`.
-pub(crate) fn close_existing_tables(table: &str) -> String {
-    let oids = format!("ARRAY[to_regclass({})::oid]", quote_literal(table));
-    revoke_if("true", &surplus_privileges(&oids, Grants::ByDefault))
+/// Returns the step of a migration that closes the tables which it has created, and revokes what [`closing_statements`]
+/// would. The tables whose OID is 0 were not found, so they may have partitions.
+pub(crate) fn close_after_migration(tables: &[&TableFacts]) -> SetupStep {
+    let names: Vec<String> =
+        tables.iter().map(|table| format!("to_regclass({})", quote_literal(&table.sql()))).collect();
+    let of_existing = surplus_privileges(&format!("ARRAY[{}]::oid[]", names.join(", ")), Grants::ByDefault);
+    let is_new = format!("({}\n    OR {})", is_in_new_schema(), statement!(setup, is_new_partition));
+    let may_have_partitions = tables.iter().filter(|table| table.oid == 0 || table.kind == RelationKind::Partitioned);
+    let partitioned: Vec<String> = may_have_partitions.map(|table| table.sql()).collect();
+    closing_step(&format!("{}\nUNION\n{of_existing}", of_new_tables(&is_new)), &partitioned)
 }
 
-fn revoke_if(condition: &str, surplus: &str) -> String {
+/// The step precedes the grants on walpost's tables, so that the role of `--grants` keeps them.
+fn closing_step(surplus: &str, partitioned: &[String]) -> SetupStep {
+    let title = "no role reads events that the outbox hides from it".to_owned();
+    let mut step = SetupStep::todo(SetupObjectKind::Piece, title, revoke(surplus));
+    for table in partitioned {
+        step = step.announcing(format!("REVOKE on any partitions of {table} what would get around its own privileges"));
+    }
+    step.in_part(ScriptPart::Walpost)
+}
+
+fn is_in_new_schema() -> String {
+    fill(statement!(exposure, is_in_new_schema), &[("is_store", statement!(exposure, is_store))])
+}
+
+fn of_new_tables(is_new: &str) -> String {
+    fill(statement!(exposure, of_new_tables), &[("is_new", is_new)])
+}
+
+fn revoke(surplus: &str) -> String {
     let revocations = indented(&without_comments(statement!(exposure, revocations)), 8);
     let revocations = fill(&revocations, &[("surplus_privileges", surplus)]);
-    block(statement!(exposure, revoke), &[("is_wanted", condition), ("revocations", &revocations)])
+    block(statement!(exposure, revoke), &[("revocations", &revocations)])
 }
 
 /// Fills in a statement about some outboxes. `oids` is an SQL array.

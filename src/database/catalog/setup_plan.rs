@@ -13,6 +13,10 @@ use crate::sql::{block, fill, without_comments};
 pub(crate) mod day_routines;
 mod grants;
 pub(crate) mod ring;
+pub(crate) mod schema;
+mod step;
+
+pub use step::{ScriptPart, SetupObjectKind, SetupStep};
 
 /// How long a statement of the plan waits for a lock on the table. Writers queue behind it during that time. It
 /// is below the default `deadlock_timeout`, so that walpost gives way before Postgres aborts another transaction.
@@ -96,51 +100,6 @@ pub struct CurrentState<'a> {
     pub current_schema: &'a str,
 }
 
-/// The kind of object that a step creates.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SetupObjectKind {
-    Table,
-    Schema,
-    Publication,
-    Grants,
-    Slot,
-    /// An optional object for the application's use.
-    Piece,
-}
-
-/// One step of a plan, which creates an object unless it exists.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SetupStep {
-    pub kind: SetupObjectKind,
-    /// A description of the object, such as "publication walpost for table public.outbox_messages".
-    pub title: String,
-    /// The statements that create the object. They are empty if it exists.
-    pub sql: String,
-    /// Whether the statements must run in a transaction of their own.
-    pub transaction: bool,
-    pub done: bool,
-}
-
-impl SetupStep {
-    fn done(kind: SetupObjectKind, title: String) -> SetupStep {
-        SetupStep { kind, title, sql: String::new(), transaction: false, done: true }
-    }
-
-    pub(crate) fn todo(kind: SetupObjectKind, title: String, sql: String) -> SetupStep {
-        SetupStep { kind, title, sql, transaction: false, done: false }
-    }
-
-    pub(crate) fn in_transaction(self) -> SetupStep {
-        SetupStep { transaction: true, ..self }
-    }
-
-    /// Returns the statements as a script for `psql` or a migration.
-    pub fn script(&self) -> String {
-        let sql = self.sql.trim_end();
-        if self.transaction { format!("BEGIN;\n{sql}\nCOMMIT;") } else { sql.to_owned() }
-    }
-}
-
 /// Explains how to run a statement that changes the publication without losing rows. A relay cannot know that no rows
 /// are lost, so it would stop in the state `publication_changed` if it were streaming.
 pub fn altered_by_hand(statement: &str) -> String {
@@ -201,7 +160,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         let title = format!("table {table}");
         steps.push(match present.table {
             Some(_) => SetupStep::done(SetupObjectKind::Table, title),
-            None => SetupStep::todo(SetupObjectKind::Table, title, table_creation(wanted, preset, &table_name)),
+            None => table_creation(wanted, preset, &table_name, title),
         });
     }
     let title = "schema walpost".to_owned();
@@ -210,7 +169,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
             SetupStep::done(SetupObjectKind::Schema, title)
         }
         Some(_) => SetupStep { title, ..schema_upgrade() },
-        None => SetupStep::todo(SetupObjectKind::Schema, title, schema_creation("")),
+        None => SetupStep::todo(SetupObjectKind::Schema, title, schema::creation()),
     });
     if !wanted.without_table {
         publication_steps(wanted, present, &table, &mut steps, &mut notes);
@@ -225,13 +184,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     let mut replication_note_index = None;
     if let Some(role) = wanted.grants {
         let role = quote_ident(role);
-        let sql = grants::statements(wanted, present, &table_name, &role);
-        let on_table = if wanted.without_table { String::new() } else { format!(" on {table}") };
-        steps.push(SetupStep::todo(
-            SetupObjectKind::Grants,
-            format!("relay privileges for role {role}{on_table}"),
-            sql,
-        ));
+        steps.push(grants::step(wanted, present, &table_name, &role));
         replication_note_index = Some(notes.len());
         notes.push(replication_note(&role));
     }
@@ -243,12 +196,11 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
     SetupPlan { steps, notes, replication_note_index }
 }
 
-/// Returns the statements that create the outbox table.
-fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -> String {
+/// Returns the step that creates the outbox table. Its first piece is the table itself.
+fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName, title: String) -> SetupStep {
     let table = name.to_string();
     let mut statements = if wanted.creates_ring {
-        // Before Postgres 17, a partitioned table cannot have an identity column.
-        vec![ring::creation(name), exposure::close_new_partitions(&table), sequence_rights(&table)]
+        vec![ring::creation(name)]
     } else {
         // The table is new, so its index needs no guard, and Postgres can choose a free name for it.
         let unguarded = Vec::from_iter(table_file(preset).lines().filter(|line| !line.contains("$index$")));
@@ -259,7 +211,12 @@ fn table_creation(wanted: &DesiredState<'_>, preset: Preset, name: &TableName) -
     if let Some(mark) = wanted.grant_update.iter().flatten().find(|mark| !preset_table(preset).has_column(mark)) {
         statements.push(format!("ALTER TABLE {table} ADD COLUMN {} timestamptz;", quote_ident(mark)));
     }
-    statements.join("\n")
+    let mut pieces = vec![SetupStep::todo(SetupObjectKind::Table, title.clone(), statements.join("\n"))];
+    if wanted.creates_ring {
+        // Before Postgres 17, a partitioned table cannot have an identity column.
+        pieces.extend([exposure::close_new_partitions(&table), sequence_rights(&table)]);
+    }
+    SetupStep::joined(SetupObjectKind::Table, title, pieces)
 }
 
 /// Plans the changes to the publication. It is changed only if rows or mapped columns would otherwise be missing. Any
@@ -362,30 +319,9 @@ pub(crate) fn filter_clause(filter: &str) -> String {
     format!(" WHERE ({filter})")
 }
 
-const FORMAT_7: &str = include_str!("../../../sql/018_format_7.sql");
-const FORMAT_7_PRIVILEGES: &str = include_str!("../../../sql/018_format_7_privileges.sql");
-
-/// Returns the statements that create the tables for cleanup and for the stored mapping. Earlier releases ignore these
-/// tables, so the schema's version stays the same.
-fn added_tables() -> String {
-    let files = [
-        include_str!("../../../sql/005_first_rows.sql"),
-        include_str!("../../../sql/007_backlogs.sql"),
-        include_str!("../../../sql/009_receipts.sql"),
-        include_str!("../../../sql/013_added_columns.sql"),
-        include_str!("../../../sql/014_take_overs.sql"),
-        include_str!("../../../sql/015_table_lists.sql"),
-        FORMAT_7,
-    ];
-    files.map(without_comments).join("\n")
-}
-
-/// Returns statements that create or complete every table of the schema `walpost`.
+/// Returns statements that create or complete every table of the schema `walpost`, for a subscriber.
 pub fn whole_schema() -> String {
-    let [schema, shards] = [include_str!("../../../sql/002_schema.sql"), include_str!("../../../sql/004_shards.sql")];
-    // A subscriber that copies the tables receives their rows from the publisher.
-    let schema = schema.split("INSERT INTO").next().unwrap_or(schema);
-    [without_comments(schema), without_comments(shards), added_tables(), exposure::close_new_schema()].join("\n")
+    schema::for_subscriber()
 }
 
 /// Returns the note for the quoted role that `--grants` names.
@@ -396,21 +332,14 @@ fn replication_note(role: &str) -> String {
     )
 }
 
-/// Returns the statements that create the missing tables and columns of the schema `walpost`, with these `privileges`.
-fn schema_creation(privileges: &str) -> String {
-    let schema = without_comments(include_str!("../../../sql/002_schema.sql"));
-    format!("{schema}\n{}{privileges}\n{}", added_tables(), exposure::close_new_schema())
-}
-
 /// Returns the step that completes a schema of an earlier release, and gives its roles the privileges on the new tables.
 pub fn schema_upgrade() -> SetupStep {
-    let privileges = [include_str!("../../../sql/009_receipts_privileges.sql"), FORMAT_7_PRIVILEGES];
-    upgrade_step(schema_creation(&format!("\n{}", privileges.map(without_comments).join("\n"))))
+    upgrade_step(schema::upgrade())
 }
 
 /// Like [`schema_upgrade`], for a schema of format 6. The privileges on its tables stay as they are.
 pub(crate) fn upgrade_from_format_6() -> SetupStep {
-    upgrade_step([FORMAT_7, FORMAT_7_PRIVILEGES].map(without_comments).join("\n"))
+    upgrade_step(schema::upgrade_from_format_6())
 }
 
 fn upgrade_step(sql: String) -> SetupStep {
@@ -428,9 +357,11 @@ pub(crate) fn table_entry(table: &str, columns: Option<&[String]>, version: u32)
     }
 }
 
-/// Returns the statement that lets roles with INSERT on the table also use the sequences of its serial columns.
-pub fn sequence_rights(table: &str) -> String {
-    block(statement!(setup, sequence_rights), &[("table_text", &quote_literal(table))])
+/// Returns the step that lets roles with INSERT on the table also use the sequences of its serial columns.
+pub fn sequence_rights(table: &str) -> SetupStep {
+    let sql = block(statement!(setup, sequence_rights), &[("table_text", &quote_literal(table))]);
+    SetupStep::todo(SetupObjectKind::Piece, format!("the use of the sequences of {table}"), sql)
+        .announcing(format!("GRANT USAGE TO PUBLIC on the sequence of each serial column of {table}"))
 }
 
 fn table_file(preset: Preset) -> &'static str {

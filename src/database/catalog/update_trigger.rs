@@ -52,6 +52,10 @@ pub(crate) fn installation_with(table: &TableName, function: &str) -> SetupStep 
     ];
     let sql = block(statement!(update_trigger, install), &words);
     SetupStep::todo(SetupObjectKind::Piece, format!("the trigger that reports updates of {name}"), sql)
+        .announcing(format!(
+            "CREATE FUNCTION {function}(), which runs as the table's owner and writes only walpost.updated_rows"
+        ))
+        .announcing(format!("CREATE TRIGGER walpost_report_update AFTER UPDATE ON {name}, which calls that function"))
 }
 
 /// Returns the step that lets an existing publication send the reports. It can run repeatedly.

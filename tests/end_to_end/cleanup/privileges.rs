@@ -183,7 +183,6 @@ fn objects_for_the_application_are_printed_and_installed_for_any_mapping() {
     let script = outbox.run("setup --print --create-table --partition-by ring --install record").stdout;
     assert!(script.contains("FUNCTION walpost.record("), "{script}");
     outbox.sql.execute(script.split("\n-- slot ").next().expect("the statements before the slot"));
-    outbox.sql.execute(&script[script.find("\n-- function walpost.record").expect("the function")..]);
     outbox.sql.execute("select walpost.record('order', '1', 'Placed', '{}')");
     outbox.set("COLUMNS_PAYLOAD", "payload->'data'").set("MESSAGES_PREFIX", "events");
     assert!(outbox.run("setup --install emit").stdout.contains("function walpost.emit(): created"));

@@ -67,6 +67,21 @@ fn the_age_of_a_row_matters_only_if_the_migration_did_not_create_its_table() {
     }
 }
 
+#[test]
+fn the_top_of_a_migration_shows_every_change_to_the_tables_and_roles_of_the_application() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz, available_at timestamptz");
+    let migration = outbox.set("AFTER_PUBLISH", "mark").run("setup --print --without-slot --grants relay").stdout;
+    let parts: Vec<&str> = migration.split("\n-- ==== ").collect();
+    let [_, top, own, _] = parts[..] else { panic!("{migration}") };
+    assert!(top.lines().count() <= 35, "{top}");
+    for change in ["ADD TABLE public.outbox_messages", "CREATE TRIGGER", "UPDATE (published_at)", "GRANT CONNECT"] {
+        assert!(top.contains(change), "{change}: {top}");
+    }
+    // Writers would wait while walpost's tables are created.
+    assert!(!top.contains("LOCK TABLE") && !own.contains("LOCK TABLE"), "{migration}");
+}
+
 /// A schema dump could not be loaded again if a function were left.
 #[test]
 fn dropping_the_table_and_the_schema_leaves_no_function_of_the_migration() {

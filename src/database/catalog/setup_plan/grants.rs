@@ -1,30 +1,29 @@
 //! Builds the statements that give a relay's role its privileges.
 
-use super::{CurrentState, DesiredState, day_routines, ring};
+use super::{CurrentState, DesiredState, ScriptPart, SetupObjectKind, SetupStep, day_routines, ring};
 use crate::database::catalog::RelationKind;
 use crate::names::{TableName, quote_ident};
 use crate::sql::fill;
 
 const FILE: &str = include_str!("../../../../sql/003_grants.sql");
 
-/// Returns the statements for the quoted `role`. The name of `table` is qualified.
-pub(super) fn statements(
-    wanted: &DesiredState<'_>,
-    present: &CurrentState<'_>,
-    table: &TableName,
-    role: &str,
-) -> String {
+/// Returns the step for the quoted `role`. The name of `table` is qualified.
+pub(super) fn step(wanted: &DesiredState<'_>, present: &CurrentState<'_>, table: &TableName, role: &str) -> SetupStep {
     let schema = quote_ident(table.schema.as_deref().unwrap_or_default());
     let table = table.to_string();
+    let mut title = format!("relay privileges for role {role}");
+    let piece = |sql| SetupStep::todo(SetupObjectKind::Grants, title.clone(), sql);
     let filled = |part| fill(part, &[("relay", role), ("public", &schema), ("outbox_messages", &table)]);
     let (of_table, shared) = FILE.split_at(FILE.find("GRANT USAGE ON SCHEMA walpost").unwrap_or_default());
+    let (of_schema, of_database) = shared.split_at(shared.find("DO $grant$").unwrap_or_default());
+    let mut pieces = Vec::new();
+    if !wanted.without_shared_grants {
+        pieces.extend([piece(filled(of_database)), piece(filled(of_schema)).in_part(ScriptPart::Walpost)]);
+    }
     if wanted.without_table {
-        return filled(shared);
+        return SetupStep::joined(SetupObjectKind::Grants, title, pieces);
     }
     let mut statements = vec![filled(of_table)];
-    if !wanted.without_shared_grants {
-        statements.push(filled(shared));
-    }
     if let Some(columns) = &wanted.grant_update {
         let names = Vec::from_iter(columns.iter().map(|column| quote_ident(column)));
         statements.push(format!("GRANT UPDATE ({}) ON TABLE {table} TO {role};", names.join(", ")));
@@ -32,13 +31,18 @@ pub(super) fn statements(
     if wanted.grant_delete {
         statements.push(format!("GRANT DELETE ON TABLE {table} TO {role};"));
     }
+    pieces.push(piece(statements.join("\n")));
     if may_have_days(wanted, present) {
-        statements.push(day_routines::grants(&table, role, wanted.grant_drop));
+        pieces.push(piece(day_routines::grants(&table, role, wanted.grant_drop)).in_part(ScriptPart::Walpost));
     }
     if wanted.grant_drop && may_be_ring(wanted, present) {
-        statements.push(ring::grants(&table, role));
+        let effect = format!(
+            "GRANT TRUNCATE TO {role} on the partitions of {table}, and UPDATE on its position, if it is a ring"
+        );
+        pieces.push(piece(ring::grants(&table, role)).announcing(effect));
     }
-    statements.join("\n")
+    title += &format!(" on {table}");
+    SetupStep::joined(SetupObjectKind::Grants, title, pieces)
 }
 
 /// Returns whether the table can have daily partitions when the plan runs. Only an earlier release creates such a table.
