@@ -23,6 +23,13 @@ BEGIN
         EXCEPTION WHEN undefined_column THEN NULL;
         END;
         ALTER TABLE outbox_messages_scheduled ADD COLUMN available_at timestamptz NOT NULL;
+        -- walpost.cancel() finds a row by its message id, for which a partitioned outbox has no index.
+        IF EXISTS (SELECT FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid
+                   WHERE c.reltype = pg_typeof(NULL::outbox_messages_scheduled) AND attname = 'message_id'
+                     AND atttypid = 'uuid'::regtype
+                     AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indkey[0] = a.attnum)) THEN
+            CREATE INDEX ON outbox_messages_scheduled (message_id);
+        END IF;
         is_new := true;
     EXCEPTION WHEN duplicate_table THEN
         -- These statements fail if the name belongs to an unrelated table.

@@ -30,6 +30,7 @@ use preparation::Preparation;
 
 /// The arguments of `walpost run`.
 #[derive(Clone, Debug, Default, clap::Args)]
+#[command(group = clap::ArgGroup::new("may_print").args(["dev", "until_caught_up"]).multiple(true))]
 pub struct RunArgs {
     /// First create any missing objects, as `walpost setup` does
     #[arg(long)]
@@ -43,9 +44,9 @@ pub struct RunArgs {
     /// Exit once every row that was committed before the start has been published, parked or skipped
     #[arg(long)]
     pub until_caught_up: bool,
-    /// Print the records as JSON lines at the end instead of sending them, for tests without Kafka; the slot still
-    /// advances
-    #[arg(long, requires = "until_caught_up")]
+    /// Print the records as JSON lines instead of sending them to Kafka; needs --dev or --until-caught-up, and the slot
+    /// still advances
+    #[arg(long, requires = "may_print")]
     pub to_stdout: bool,
 }
 
@@ -56,7 +57,7 @@ impl RunArgs {
         settings.topics.allow_single_replica |= self.dev;
         match self.to_stdout {
             // The slot has advanced, so a closed pipe is a failure here.
-            true => to_stdout::run(settings, self, console.out).await,
+            true => to_stdout::run(settings, self, events, console.out).await,
             false => run(settings, self, events).await,
         }
     }

@@ -1,7 +1,7 @@
 //! Tests the installation of scheduled events, and the semantics of `walpost.release_scheduled()`.
 
 use walpost::commands::doctor::CheckResult;
-use walpost::commands::setup::{OptionalObject, SetupArgs};
+use walpost::commands::setup::{OptionalObject, PartitionBy, SetupArgs};
 use walpost::config::Settings;
 use walpost::failure::FailureKind;
 
@@ -283,5 +283,45 @@ async fn doctor_warns_if_a_record_would_have_the_time_of_scheduling() {
         settings.main.connect.timestamp = Some(column.to_owned());
         assert_eq!(complaints(&database, &settings, "table.schedule").await.len(), warnings, "{column}");
     }
+    database.clean_up().await;
+}
+
+#[tokio::test]
+async fn record_gains_a_due_time_and_keeps_its_calls_and_privileges() {
+    const EARLIER: &str =
+        "CREATE OR REPLACE FUNCTION walpost.record(aggregate_type text, aggregate_id text, event_type text,
+        payload jsonb, headers jsonb DEFAULT '{}', topic text DEFAULT NULL, traceparent text DEFAULT NULL,
+        strict boolean DEFAULT false, message_id uuid DEFAULT NULL) RETURNS uuid LANGUAGE sql AS 'SELECT NULL::uuid'";
+    const CALLERS: &str =
+        "SELECT string_agg(name, ' ') FROM unnest('{pg_monitor, pg_signal_backend, public}'::text[]) name
+                           WHERE has_function_privilege(name, 'walpost.record'::regproc, 'EXECUTE')";
+    const TOMORROW: &str = "SELECT walpost.record('order', 'k', 'E', '1', available_at => now() + '1 day')::text";
+    let database = TestDatabase::new("scheduled_record").await;
+    database.setup(SetupArgs { partition_by: Some(PartitionBy::Ring), ..create_table() }).await;
+    database
+        .sql(&format!(
+            "{EARLIER}; REVOKE ALL ON FUNCTION walpost.record FROM PUBLIC; GRANT EXECUTE ON FUNCTION walpost.record TO pg_monitor;
+             CREATE VIEW caller AS SELECT walpost.record('a', 'b', 'c', '1');
+             ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO pg_signal_backend"
+        ))
+        .await;
+    // The second round follows a repeated migration of the earlier release.
+    for migration in ["", EARLIER] {
+        database.sql(migration).await;
+        database.setup(SetupArgs { install: vec![OptionalObject::Record], ..SetupArgs::default() }).await;
+        assert_eq!(database.one(CALLERS).await, "pg_monitor");
+        database
+            .sql("SELECT walpost.record('a', 'b', 'c', '1'), walpost.record('a', 'b', 'c', '1', '{}', 'topic')")
+            .await;
+    }
+    let error = database.client.batch_execute(TOMORROW).await.unwrap_err();
+    assert!(error.as_db_error().unwrap().hint().unwrap().contains("--install scheduled"), "{error:?}");
+
+    database.setup(install()).await;
+    let cancel = format!("SELECT walpost.cancel('{}')::text", database.one(TOMORROW).await);
+    assert_eq!([database.one(&cancel).await, database.one(&cancel).await], ["true", "false"]);
+    assert_eq!(database.list("SELECT count(*) FROM outbox_messages", &[]).await, "4");
+    let indexes = "SELECT count(*) FROM pg_indexes WHERE tablename = 'outbox_messages_scheduled' AND indexdef LIKE '%(message_id)'";
+    assert_eq!(database.list(indexes, &[]).await, "1");
     database.clean_up().await;
 }

@@ -1,23 +1,34 @@
-//! Implements `run --until-caught-up --to-stdout`, for testing an application without Kafka. The records go to a mock
-//! broker in this process, and are then read back and printed as JSON lines in commit order.
+//! Implements `run --to-stdout`, for developing and testing an application without Kafka. The records go to a mock broker
+//! in this process, and are then read back and printed as JSON lines. A run that catches up prints them at its end, in
+//! commit order. Any other prints them as they arrive, which preserves the order of each key.
 //!
 //! The relay is real, so the slot advances. The command therefore refuses to run if brokers are configured, or if the
 //! slot has published to a real cluster.
 
+use std::cell::Cell;
 use std::io::Write;
+use std::time::Duration;
 
 use serde_json::{Map, json};
+use tokio::time::sleep;
 
 use super::RunArgs;
 use crate::config::{Settings, TopicsCreate};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::kafka::mock_broker::MockBroker;
-use crate::kafka::reading::consumer::{self, ConsumedRecord};
+use crate::kafka::reading::consumer::{ClusterReader, ConsumedRecord, ReadError};
 use crate::pgoutput::JsonColumnValue;
 use crate::status::Events;
 
-/// Relays the pending rows to the mock broker, and prints their records.
-pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn Write + Send)) -> Fallible {
+const READ_EVERY: Duration = Duration::from_millis(100);
+
+/// Relays the rows to the mock broker, and prints their records.
+pub(crate) async fn run(
+    mut settings: Settings,
+    args: &RunArgs,
+    events: Events,
+    out: &mut (dyn Write + Send),
+) -> Fallible {
     if let Some(brokers) = &settings.kafka.brokers {
         return Err(Failure::new(
             FailureKind::Usage,
@@ -33,21 +44,61 @@ pub(crate) async fn run(mut settings: Settings, args: &RunArgs, out: &mut (dyn W
     settings.topics.create = TopicsCreate::Broker;
     // The mock broker does not answer the request that looks for further brokers.
     settings.topics.allow_single_replica = true;
-    settings.http.listen = None;
-    let token = settings.headers.token.clone();
-    let brokers = broker.brokers();
-    // The slot may have advanced even if the run fails, so the records are printed in any case.
-    let outcome = super::run(settings, args, Events::default()).await;
-    let read = tokio::task::spawn_blocking(move || consumer::everything(&brokers)).await;
-    let mut records = read
-        .expect("reading does not panic")
-        .map_err(|error| Failure::caused_by(FailureKind::Bug, error).context("cannot read the records back"))?;
-    // Only the token determines the order across topics and partitions.
-    records.sort_by(|a, b| a.header(&token).cmp(&b.header(&token)));
-    for record in &records {
-        writeln!(out, "{}", json(record))?;
+    if args.until_caught_up {
+        settings.http.listen = None;
     }
+    let token = settings.headers.token.clone();
+    let reader = ClusterReader::new(&broker.brokers()).map_err(unreadable)?;
+    let has_ended = Cell::new(false);
+    // The slot may have advanced even if the run fails, so the records are printed in any case.
+    let relay = async {
+        let outcome = super::run(settings, args, events).await;
+        has_ended.set(true);
+        Ok(outcome)
+    };
+    let (outcome, ()) = tokio::try_join!(relay, print(reader, args, &token, &has_ended, out))?;
     outcome
+}
+
+/// Prints records until the relay has ended and none is left. `token` names the header with their order.
+async fn print(
+    mut reader: ClusterReader,
+    args: &RunArgs,
+    token: &str,
+    has_ended: &Cell<bool>,
+    out: &mut (dyn Write + Send),
+) -> Fallible {
+    loop {
+        sleep(READ_EVERY).await;
+        let is_last = has_ended.get();
+        if args.until_caught_up && !is_last {
+            continue;
+        }
+        let read;
+        (read, reader) =
+            tokio::task::spawn_blocking(move || (reader.new_records(), reader)).await.expect("reading does not panic");
+        let mut records = match read {
+            Ok(records) => records,
+            Err(error) if is_last => return Err(unreadable(error)),
+            Err(error) => {
+                tracing::warn!("{}", unreadable(error));
+                continue;
+            }
+        };
+        // Only the token determines the order across topics and partitions.
+        records.sort_by(|a, b| a.header(token).cmp(&b.header(token)));
+        for record in &records {
+            writeln!(out, "{}", json(record))?;
+        }
+        out.flush()?;
+        if is_last {
+            return Ok(());
+        }
+    }
+}
+
+fn unreadable(error: ReadError) -> Failure {
+    Failure::caused_by(FailureKind::Bug, error).context("cannot read the records back")
 }
 
 /// Formats a record in the same way as `tail --json`.

@@ -3,7 +3,7 @@
 use super::{Setup, SetupArgs, step_failed_with};
 use crate::config::{Outbox, Preset, Table};
 use crate::database::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
-use crate::database::catalog::{self, TableFacts, columns};
+use crate::database::catalog::{self, TableFacts, columns, scheduled};
 use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
@@ -13,7 +13,7 @@ use crate::sql::fill;
 /// An optional SQL object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum OptionalObject {
-    /// The function walpost.record(), which inserts a message into the outbox and returns its id
+    /// The function walpost.record(), which inserts a message and returns its id, and walpost.cancel() for a scheduled one
     Record,
     /// The function walpost.emit(), which writes an event directly to the WAL; it requires messages.prefix
     Emit,
@@ -46,9 +46,7 @@ impl OptionalObject {
                 ),
                 "keep inserting rows directly, or write your own function based on sql/120_record.sql",
             ),
-            (OptionalObject::Record, _) => {
-                step("function walpost.record()", fill(include_str!("../../../sql/120_record.sql"), &[outbox]))
-            }
+            (OptionalObject::Record, _) => step("function walpost.record()", record_functions(facts, name)),
             (OptionalObject::Emit, None) => refuse(
                 "walpost.emit() requires the prefix by which the relay recognizes its messages",
                 "set messages.prefix, both for this command and for the relay",
@@ -78,6 +76,25 @@ impl OptionalObject {
             }
         }
     }
+}
+
+/// Returns the statements that create `walpost.record()` and `walpost.cancel()` for the table `name`.
+fn record_functions(facts: &TableFacts, name: &TableName) -> String {
+    let mut script =
+        include_str!("../../../sql/120_record.sql").replace("'outbox_messages_scheduled'", "scheduled_text");
+    // The columns of a table that exists only in the script have no types.
+    if facts.column("message_id").is_some_and(|column| !["", "uuid"].contains(&column.type_name.as_str())) {
+        script = script
+            .replace("$1::pg_catalog.uuid", "$1::pg_catalog.text")
+            .replace("waiting.message_id ", "waiting.message_id::text ");
+    }
+    let scheduled = scheduled::name_for(name).to_string();
+    let words = [
+        ("outbox_messages", &*name.to_string()),
+        ("outbox_messages_scheduled", &scheduled),
+        ("scheduled_text", &quote_literal(&scheduled)),
+    ];
+    fill(&script, &words)
 }
 
 impl Setup<'_> {

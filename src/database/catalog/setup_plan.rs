@@ -168,7 +168,7 @@ pub fn plan(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> SetupPlan 
         Some(version) if version >= SCHEMA_VERSION && !present.lacks_added_tables => {
             SetupStep::done(SetupObjectKind::Schema, title)
         }
-        Some(_) => SetupStep { title, ..schema_upgrade() },
+        Some(_) => SetupStep::todo(SetupObjectKind::Schema, title, schema::upgrade()),
         None => SetupStep::todo(SetupObjectKind::Schema, title, schema::creation()),
     });
     if !wanted.without_table {

@@ -1,5 +1,6 @@
 //! Consumers for commands that show or check what topics contain.
 
+use std::collections::BTreeMap;
 use std::ptr;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -131,27 +132,70 @@ impl Drop for TopicReader {
     }
 }
 
-/// Reads all records of all topics, ordered by topic, partition and offset. This blocks.
-pub(crate) fn everything(brokers: &str) -> Result<Vec<ConsumedRecord>, ReadError> {
-    let consumer = consumer(brokers)?;
-    let mut records = Vec::new();
-    for topic in consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
-        for partition in topic.partitions() {
-            let (mut next, end) = consumer.fetch_watermarks(topic.name(), partition.id(), REQUEST_TIMEOUT)?;
-            if next > 0 {
-                return Err(ReadError::Trimmed);
+/// Reads every topic of a small cluster, such as the mock broker, and returns each record once.
+pub(crate) struct ClusterReader {
+    consumer: Consumer,
+    /// The offset of the first unread record of each partition.
+    next: BTreeMap<(String, i32), i64>,
+}
+
+impl ClusterReader {
+    pub(crate) fn new(brokers: &str) -> Result<ClusterReader, ReadError> {
+        Ok(ClusterReader { consumer: consumer(brokers)?, next: BTreeMap::new() })
+    }
+
+    /// Returns the records that have been written since the last successful call. This blocks. After
+    /// [`ReadError::Trimmed`], the next call returns those that remain.
+    pub(crate) fn new_records(&mut self) -> Result<Vec<ConsumedRecord>, ReadError> {
+        let ends = self.ends_of_unread_partitions()?;
+        if ends.is_empty() {
+            return Ok(Vec::new());
+        }
+        let starts = ends.keys().map(|place| (place.0.as_str(), place.1, Offset::Offset(self.next[place])));
+        self.consumer.assign(&positions(starts)?)?;
+        let records = self.read_up_to(ends.clone());
+        // A waiting fetch would delay the requests of the next call.
+        self.consumer.unassign()?;
+        let records = records?;
+        self.next.extend(ends);
+        Ok(records)
+    }
+
+    fn ends_of_unread_partitions(&mut self) -> Result<BTreeMap<(String, i32), i64>, ReadError> {
+        let mut ends = BTreeMap::new();
+        for topic in self.consumer.fetch_metadata(None, REQUEST_TIMEOUT)?.topics() {
+            for partition in topic.partitions() {
+                let (first, end) = self.consumer.fetch_watermarks(topic.name(), partition.id(), REQUEST_TIMEOUT)?;
+                let place = (topic.name().to_owned(), partition.id());
+                let next = self.next.entry(place.clone()).or_default();
+                if *next < first {
+                    *next = first;
+                    return Err(ReadError::Trimmed);
+                }
+                if *next < end {
+                    ends.insert(place, end);
+                }
             }
-            if next < end {
-                consumer.assign(&positions([(topic.name(), partition.id(), Offset::Offset(next))])?)?;
+        }
+        Ok(ends)
+    }
+
+    fn read_up_to(&self, mut ends: BTreeMap<(String, i32), i64>) -> Result<Vec<ConsumedRecord>, ReadError> {
+        let mut records = Vec::new();
+        while !ends.is_empty() {
+            let record = poll(&self.consumer, REQUEST_TIMEOUT).ok_or(ReadError::Ended)??;
+            let place = (record.topic.clone(), record.partition);
+            // The next call reads a later record again.
+            let Some(&end) = ends.get(&place) else { continue };
+            if record.offset + 1 >= end {
+                ends.remove(&place);
             }
-            while next < end {
-                let record = poll(&consumer, REQUEST_TIMEOUT).ok_or(ReadError::Ended)??;
-                next = record.offset + 1;
+            if record.offset < end {
                 records.push(record);
             }
         }
+        Ok(records)
     }
-    Ok(records)
 }
 
 /// Returns whether a cluster responds at `brokers`. This blocks for a few seconds if none does.

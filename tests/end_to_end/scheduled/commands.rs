@@ -82,6 +82,37 @@ fn a_run_without_kafka_releases_events_only_in_development() {
 }
 
 #[test]
+fn a_development_relay_without_kafka_prints_each_event_when_it_is_committed_or_due() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::with(&postgres, "");
+    outbox.sql.execute(&outbox.run("setup --print --without-slot --create-table --install record,scheduled").stdout);
+    let command = |options| walpost(options).postgres(&postgres, &outbox.name).slot(&outbox.name);
+    assert_eq!(command("run --to-stdout").output(seconds(60)).code, 2);
+    let record = |kind: &str, payload: u32, due: &str| {
+        outbox.sql.value(&format!("select walpost.record('{kind}', 'k', 'E', '{payload}', available_at => {due})"))
+    };
+    let cancel = |id: &str| outbox.sql.is_true(&format!("select walpost.cancel('{id}')"));
+    record("order", 1, "null");
+    let relay = command("run --dev --to-stdout").spawn();
+    let printed = || {
+        let value =
+            |line: &str| Some(serde_json::from_str::<serde_json::Value>(line).ok()?["value"].as_str()?.to_owned());
+        relay.stdout().lines().filter_map(value).collect::<Vec<_>>().join(" ")
+    };
+    wait_for(seconds(60), "the row from before the start", || printed() == "1");
+    let cancelled = record("order", 2, "now() + '1 day'");
+    let due = record("order", 4, "now() + '1 day'");
+    record("invoice", 3, "null");
+    wait_for(seconds(60), "the row for a new topic", || printed() == "1 3");
+    assert!(cancel(&cancelled));
+    outbox.sql.execute("update outbox_messages_scheduled set available_at = now()");
+    wait_for(seconds(60), "the due row", || printed() == "1 3 4");
+    assert!(!cancel(&due) && !cancel(&cancelled));
+    relay.stop();
+    assert_eq!(printed(), "1 3 4");
+}
+
+#[test]
 fn the_switch_from_a_polling_relay_and_back_publishes_nothing_early_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let columns = format!("{MESSAGE_ID}, available_at timestamptz, published_at timestamptz, written timestamptz");
