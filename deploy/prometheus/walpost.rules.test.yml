@@ -3,6 +3,7 @@
 # stands for six samples with the value 1.
 rule_files: [walpost.rules.yml]
 evaluation_interval: 1m
+group_eval_order: [walpost-series, walpost-availability, walpost-delivery, walpost-maintenance]
 
 tests:
   - name: a leader and its standby on a busy server swap roles in a rolling restart

@@ -189,7 +189,8 @@ fn optional_values_appear_in_the_manifests() {
     let job = &manifests["PodMonitor"]["spec"]["podMetricsEndpoints"][0]["relabelings"][0];
     assert_eq!((&job["targetLabel"], &job["replacement"]), (&"job".into(), &"shop/relay-walpost".into()));
     assert_eq!(manifests["PodMonitor"]["spec"]["podTargetLabels"][0], "team");
-    let rules = manifests["PrometheusRule"]["spec"]["groups"][0]["rules"].as_array().expect("rules");
+    let groups = manifests["PrometheusRule"]["spec"]["groups"].as_array().expect("groups");
+    let rules: Vec<_> = groups.iter().flat_map(|group| group["rules"].as_array().expect("rules")).collect();
     let rule = rules.iter().find(|rule| rule["alert"] == "WalpostSlotLost").expect("the first alert");
     assert_eq!(rule["annotations"]["runbook_url"], "https://wiki.example/walpost#walpostslotlost");
     let dashboard = fs::read_to_string(repository().join("deploy/grafana/walpost.json")).expect("the dashboard");

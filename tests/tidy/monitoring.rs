@@ -161,6 +161,16 @@ fn each_alert_has_annotations_a_runbook_section_and_a_test() {
     assert_no_violations("each alert has its annotations, a runbook section and a test:", violations);
 }
 
+/// Another test holds that the Helm chart has the same file.
+#[test]
+fn no_group_has_more_rules_than_grafana_mimir_accepts() {
+    let rules = RepositoryFile::read(RULES).text;
+    let count = |text: &str| text.matches("- alert: ").count() + text.matches("- record: ").count();
+    let sizes: Vec<usize> = rules.split("\n  - name: ").skip(1).map(count).collect();
+    assert_eq!(sizes.iter().sum::<usize>(), count(&rules));
+    assert!(sizes.iter().all(|size| (1..=20).contains(size)), "{sizes:?}");
+}
+
 #[test]
 fn the_runbook_has_each_exit_code_of_the_help() {
     let codes_after = |text: &str, heading: &str| -> Vec<u8> {

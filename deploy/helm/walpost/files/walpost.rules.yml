@@ -10,11 +10,11 @@
 #
 # Each runbook_url points to the page /runbook of a relay. If your browser reaches the relays at another address, or if
 # you publish docs/alerts.md yourself, replace the part before the `#`.
+#
+# Grafana Mimir accepts at most 20 rules in a group by default.
 groups:
-  - name: walpost
+  - name: walpost-series
     rules:
-      # --- Recorded series.
-
       # The alerts take their labels from this series. It has exactly one identity for each target, even if the target
       # is down or has been renamed.
       - record: walpost:relay_info:latest
@@ -48,6 +48,8 @@ groups:
       - record: walpost:punctual_events:ratio1h
         expr: sum_over_time(walpost:punctual_events:rate5m[1h]) / (sum_over_time(walpost:events:rate5m[1h]) > 0)
 
+  - name: walpost-availability
+    rules:
       # --- The slot and its retained WAL. Standbys report the same slot, so the WAL alerts exclude them.
 
       - alert: WalpostSlotLost
@@ -299,6 +301,8 @@ groups:
           runbook: docs/alerts.md#walpostpostgressilent
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostpostgressilent'
 
+  - name: walpost-delivery
+    rules:
       # --- Some events fail or are late.
 
       # WalpostStalled takes over after five minutes, and WalpostRecovering after an hour.
@@ -427,6 +431,8 @@ groups:
           runbook: docs/alerts.md#walpostautorecovered
           runbook_url: 'http://{{ $labels.instance }}/runbook#walpostautorecovered'
 
+  - name: walpost-maintenance
+    rules:
       # --- Checkpoint, cleanup, certificates and clocks.
 
       # The rule excludes a relay that is waiting for Kafka, because it has no new position to record.
