@@ -50,7 +50,7 @@ class Reader:
         self.directory = home / "project"
         self.directory.mkdir()
         (home / "walpost").symlink_to(walpost)
-        settings = ("WALPOST_", "KAFKA_", "DATABASE_", "DB_")
+        settings = ("WALPOST_", "KAFKA_", "DATABASE_", "DB_", "OTEL_")
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(settings)} | {
             "PATH": f"{home}:{os.environ['PATH']}",
             "TMPDIR": str(home),

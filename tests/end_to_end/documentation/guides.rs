@@ -37,6 +37,12 @@ fn the_django_guide_works_as_written() {
 }
 
 #[test]
+#[ignore = "installs packages for Node.js; run with `make examples`"]
+fn the_node_guide_publishes_either_the_payment_or_the_timeout_within_its_trace() {
+    follow(&["node_service"]);
+}
+
+#[test]
 #[ignore = "builds a Spring application; run with `make examples`"]
 fn the_spring_guide_keeps_the_order_and_loses_no_event() {
     follow(&["spring_boot"]);
