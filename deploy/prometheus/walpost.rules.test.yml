@@ -442,7 +442,7 @@ tests:
         eval_time: 50m
         exp_samples: [{labels: '{alertname="WalpostCleanupFailing"}', value: 1}]
 
-  - name: the daily partitions fall below three days after ten minutes, and are created later
+  - name: the partitions fall below three days after ten minutes, and are created later
     interval: 1m
     input_series:
       - *a

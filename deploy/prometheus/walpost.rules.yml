@@ -507,8 +507,8 @@ groups:
         annotations:
           summary: "Inserts into the outbox of {{ $labels.relay }} ({{ $labels.database }}) will fail from {{ $value | humanizeTimestamp }}"
           description: >-
-            The relay cannot create the daily partitions of the outbox. When they run out, the application's
-            transactions fail.
+            The partitions of the outbox are running out, and the application's transactions will then fail. If walpost
+            has created them, run `walpost setup` as the owner of the table.
           runbook: docs/alerts.md#walpostpartitionsrunout
           runbook_url: 'http://{{ with query "walpost_relay_info" }}{{ sortByLabel "instance" . | first | label "instance" }}{{ else }}localhost:9464{{ end }}/runbook#walpostpartitionsrunout'
 

@@ -20,7 +20,6 @@ use crate::features::cleanup::by_horizon::CleanupScan;
 use crate::features::cleanup::by_receipts::ReceiptScan;
 use crate::features::cleanup::cleaner::{self, Cleaner, DueRowCounts};
 use crate::features::cleanup::partitions::ring::Ring;
-use crate::features::cleanup::partitions::{days, observer};
 use crate::features::evidence::HorizonEvidence;
 use crate::features::evidence::last_row::{self, LastRowWatch};
 use crate::features::evidence::mode::CleanupMode;
@@ -119,15 +118,6 @@ impl PruneArgs {
         criteria: &RowCriteria,
         console: &mut Console<'_>,
     ) -> Fallible {
-        if is_by_age(criteria) && days::is_by_day(session, &cleaner.outbox.table).await? {
-            if observer(session, &cleaner.outbox.table, &cleaner.outbox.name).await?.is_none() {
-                let pruned = self.prune_days(session, table, &cleaner, older_than, console).await;
-                return pruned.map_err(|error| error.if_not_permitted(AS_OWNER));
-            }
-            self.maintain_days(session, &cleaner, older_than)
-                .await
-                .map_err(|error| error.if_not_permitted(AS_OWNER))?;
-        }
         if *criteria == RowCriteria::default()
             && cleaner.outbox.table.is_ring
             && let Some(ring) =

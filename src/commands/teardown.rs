@@ -16,12 +16,10 @@ use crate::database::state::shard_layout::{self, ShardState};
 use crate::database::state::topics;
 use crate::database::state::{checkpoint, definition, interval, pre_slot_rows, receipts, steps};
 use crate::failure::{Failure, FailureKind, Fallible};
-use crate::features::cleanup::partitions;
-use crate::features::cleanup::partitions::days::{self, PartitionSupply};
 use crate::features::predecessor::debezium::take_over;
 use crate::features::recovery::new_tables;
 use crate::features::shards;
-use crate::names::{TableName, quote_ident};
+use crate::names::quote_ident;
 use crate::parking::waiting_rows;
 use crate::postgres::{Client, Connector, QueryError};
 use crate::units::counted;
@@ -149,7 +147,6 @@ impl TeardownArgs {
         if database.publication.is_some() && keep_reason.is_none() {
             writeln!(out, "  publication {publication_name}")?;
         }
-        warn_about_partitions(client, outbox, &database, out).await?;
         if !self.yes {
             out.confirm(name, "tear it down")?;
         }
@@ -237,32 +234,6 @@ async fn remove_update_trigger(
                 let cause = error.source.as_db_error().map_or("the statement failed", |error| error.message());
                 writeln!(out, "{}: kept ({cause}); its owner can run this:\n{}", step.title, step.script())?;
             }
-        }
-    }
-    Ok(())
-}
-
-/// Without a relay, nothing creates daily partitions.
-async fn warn_about_partitions(
-    client: &Client,
-    outbox: &Outbox,
-    database: &Inspection,
-    out: &mut Console<'_>,
-) -> Fallible {
-    for table in partitions::tables(client, outbox, database.table()).await? {
-        if !days::is_by_day(client, &table).await? {
-            continue;
-        }
-        let supply = PartitionSupply::read(client, &table).await?;
-        if supply.fails_at().is_some() {
-            let default = TableName { name: format!("default_{}", table.name), ..table.table_name() };
-            writeln!(
-                out,
-                "warning: {}. If the application keeps the table without walpost, run this as its owner: CREATE TABLE \
-                 {default} PARTITION OF {} DEFAULT",
-                supply.consequence(&table),
-                table.sql()
-            )?;
         }
     }
     Ok(())

@@ -8,6 +8,7 @@ use crate::units::Lsn;
 
 pub mod checkpoint;
 pub(crate) mod columns;
+pub(crate) mod daily_tables;
 pub(crate) mod exposure;
 pub(crate) mod due_column;
 pub mod fingerprint;

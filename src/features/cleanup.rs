@@ -43,7 +43,7 @@ use turns::SharedSession;
 const APPLICATION_NAME: &str = "walpost sweeper";
 const PASS_EVERY: Duration = Duration::from_secs(1);
 const STATE_CHECK_EVERY: Duration = Duration::from_millis(250);
-/// Cleanup waits this long for the relay to start. Daily partitions are needed even if Kafka is down.
+/// Cleanup waits this long for the relay to start. Partitions can run out even if Kafka is down.
 const START_WITHIN: Duration = Duration::from_secs(10);
 /// A table that a migration has locked must not delay the other tables for long.
 const LOCK_TIMEOUT: &str = "SET lock_timeout = '500ms'";
@@ -57,7 +57,7 @@ pub(crate) struct CleanupThread {
 
 impl CleanupThread {
     /// Starts the thread. It ends at shutdown, or when it finds that no table needs cleanup. A run that `is_brief`
-    /// could end before its partitions are created, so its cleanup does not wait for the relay.
+    /// could end before the first pass, so its cleanup does not wait for the relay.
     pub(crate) fn start(
         outbox: &Outbox,
         status: &Arc<ProcessStatus>,

@@ -10,10 +10,10 @@ use super::metrics::{add, unknown_gauge};
 use super::rings::{RingReport, RingStatus};
 use crate::diagnosis::Diagnosis;
 
-/// The state of one table's daily partitions.
+/// The state of a table that is partitioned by time, and has no default partition.
 pub struct PartitionReport {
     /// The Unix time from which inserts fail unless more partitions are created.
-    pub fails_at: Option<i64>,
+    pub fails_at: i64,
     pub shortage: Option<Diagnosis>,
 }
 
@@ -67,8 +67,8 @@ impl Default for CleanupMetrics {
             failures: Mutex::default(),
             partitions_end: gauge(
                 "walpost_partitions_end_timestamp_seconds",
-                "When inserts will fail unless more daily partitions are created, in Unix time. NaN if this process \
-                 maintains none.",
+                "When inserts will fail unless more partitions are created, in Unix time. NaN unless an outbox is \
+                 partitioned by time and lacks a default partition.",
             ),
             partitions: Mutex::default(),
             rings: Mutex::default(),
@@ -102,7 +102,7 @@ impl CleanupMetrics {
             Some(report) => each.insert(table.to_owned(), report),
             None => each.remove(table),
         };
-        let earliest = each.values().filter_map(|report| report.fails_at).min();
+        let earliest = each.values().map(|report| report.fails_at).min();
         self.partitions_end.set(earliest.map_or(f64::NAN, |time| time as f64));
     }
 
@@ -110,7 +110,7 @@ impl CleanupMetrics {
     pub(super) fn partition_shortage(&self) -> Option<Diagnosis> {
         let each = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
         let short = each.values().filter(|report| report.shortage.is_some());
-        short.min_by_key(|report| report.fails_at.unwrap_or(i64::MAX))?.shortage.clone()
+        short.min_by_key(|report| report.fails_at)?.shortage.clone()
     }
 
     pub(super) fn set_ring(&self, table: &str, report: Option<RingReport>) {

@@ -113,7 +113,7 @@ impl ProcessStatus {
         }
     }
 
-    /// Records the state of a table's daily partitions, or that this process does not maintain any. A shortage is shown in
+    /// Records how long a table's partitions last, or that this process does not watch them. A shortage is shown in
     /// every state, because it affects the application.
     pub fn report_partitions(&self, table: &str, report: Option<PartitionReport>) {
         self.cleanup.set_partitions(table, report);

@@ -23,7 +23,7 @@ label_enum! {
         UnmarkedRows = "unmarked_rows",
         /// Partitions keep waiting for the connections of librdkafka's producers.
         ConnectionShortage = "connection_shortage",
-        /// The daily partitions of a table last for fewer than three days.
+        /// The partitions of a table last for fewer than three days.
         PartitionShortage = "partition_shortage",
         /// A ring of partitions has stopped turning or emptying.
         RingStalled = "ring_stalled",

@@ -37,7 +37,7 @@ pub struct OutboxRow {
     pub headers: String,
 }
 
-/// Creates the table with daily partitions of an earlier release. `walpost setup` adds its partitions.
+/// Creates the table with daily partitions of an earlier release. `walpost setup` adds a default partition.
 pub const DAILY_TABLE: &str = include_str!("../fixtures/daily_table.sql");
 
 impl TablePreset {

@@ -1,4 +1,4 @@
-//! Tests which rows and daily partitions the horizon lets cleanup remove, and the reading of a polling relay's marks.
+//! Tests which rows the horizon lets cleanup remove, and the reading of a polling relay's marks.
 
 use serde_json::json;
 use walpost::database::state::receipts::UnsentReason;
@@ -108,39 +108,6 @@ async fn without_an_integer_id_a_row_with_the_same_ctid_in_another_partition_is_
     outbox.clean_up().await;
 }
 
-#[tokio::test]
-async fn an_old_day_is_dropped_only_if_all_of_its_rows_have_evidence() {
-    let day = |name: &str, from: &str, to: &str| {
-        format!("CREATE TABLE {name} PARTITION OF outbox_messages FOR VALUES FROM ('{from} UTC') TO ('{to} UTC');")
-    };
-    let schema = [
-        include_str!("../fixtures/daily_table.sql"),
-        &day("second", "2020-01-02", "2020-01-03"),
-        &day("first", "2020-01-01", "2020-01-02"),
-        &day("third", "2020-01-03", "2020-01-04"),
-    ];
-    let outbox = TestOutbox::new("cleanup_days", &schema.concat()).await;
-    let rows = "INSERT INTO outbox_messages (aggregate_type, aggregate_id, event_type, created_at) \
-                SELECT 'order', 'k', name, time FROM (VALUES ('published', timestamptz '2020-01-01 12:00Z'), \
-                ('beside', '2020-01-03 12:00Z'), ('parked', '2020-01-03 12:00Z'), ('today', now())) rows (name, time)";
-    outbox.sql(rows).await;
-    outbox.park("parked").await;
-    outbox.confirm().await;
-    let day_after_tomorrow =
-        "SELECT to_char(now() AT TIME ZONE 'UTC' + interval '2 days', '\"outbox_messages_p\"YYYYMMDD')";
-    let missing = outbox.one(day_after_tomorrow).await;
-    outbox.sql(&format!("DROP TABLE {missing}")).await;
-
-    let preview = outbox.prune("--dry-run").await.unwrap();
-    let expected = (&json!(["first", "second"]), &json!(["third"]));
-    assert_eq!((&preview["would_drop"], &preview["kept"]), expected);
-    let report = outbox.prune("--yes").await.unwrap();
-    assert_eq!((&report["dropped"], &report["kept"]), expected);
-    assert_eq!(report["made"][0], format!("public.{missing}"));
-    assert_eq!(outbox.names().await, "beside parked today");
-    outbox.clean_up().await;
-}
-
 /// Creates the daily table without its comment, and with a partition only for today.
 fn daily_table_without_comment(partition_name: &str) -> String {
     let table = include_str!("../fixtures/daily_table.sql");
@@ -155,7 +122,7 @@ fn daily_table_without_comment(partition_name: &str) -> String {
 async fn days_are_recognized_without_the_comment_unless_another_program_may_manage_them() {
     let own = daily_table_without_comment("\"outbox_messages_p\"YYYYMMDD");
     for (name, schema, partitions) in [
-        ("own", own.clone(), "8"),
+        ("own", own.clone(), "2"),
         ("partman", format!("{own} CREATE TABLE part_config (parent_table text)"), "1"),
         ("shape", format!("{own} ALTER TABLE outbox_messages DROP inserted_by"), "1"),
         ("names", daily_table_without_comment("\"outbox_\"YYYY_MM_DD"), "1"),
@@ -170,7 +137,7 @@ async fn days_are_recognized_without_the_comment_unless_another_program_may_mana
 }
 
 #[tokio::test]
-async fn new_days_are_as_closed_as_the_outbox_and_doctor_closes_the_others() {
+async fn the_default_partition_is_as_closed_as_the_outbox_and_doctor_closes_the_days() {
     let schema = [
         "ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT, INSERT ON TABLES TO PUBLIC, pg_monitor;",
         &daily_table_without_comment("\"outbox_messages_p\"YYYYMMDD"),
@@ -181,62 +148,18 @@ async fn new_days_are_as_closed_as_the_outbox_and_doctor_closes_the_others() {
     let closed = "SELECT count(*) FROM pg_class WHERE relispartition AND relrowsecurity AND relforcerowsecurity \
                   AND has_table_privilege('pg_monitor', oid, 'SELECT') AND NOT has_table_privilege('pg_monitor', oid, 'INSERT') \
                   AND NOT has_table_privilege('public', oid, 'SELECT')";
-    assert_eq!(outbox.list(closed, &[]).await, "7");
+    assert_eq!(outbox.list(closed, &[]).await, "1");
     // Setup has closed the partition that was older than the outbox's protection.
     let forced = "SELECT count(*) FROM pg_class WHERE relispartition AND relforcerowsecurity \
                   AND NOT has_table_privilege('public', oid, 'SELECT, INSERT')";
-    assert_eq!(outbox.list(forced, &[]).await, "8");
+    assert_eq!(outbox.list(forced, &[]).await, "2");
     let open = "SELECT 'GRANT INSERT ON ' || min(inhrelid)::regclass || ' TO PUBLIC; ALTER TABLE ' || min(inhrelid)::regclass \
                 || ' NO FORCE ROW LEVEL SECURITY' FROM pg_inherits WHERE inhparent = 'outbox_messages'::regclass";
     outbox.sql(&outbox.one(open).await).await;
     let exposure = async || outbox.doctor(&outbox.settings).await.into_iter().find(|it| it.name == "table.exposure");
     outbox.sql(&exposure().await.expect("today's partition is open").remedy).await;
-    assert_eq!(outbox.list(forced, &[]).await, "8");
+    assert_eq!(outbox.list(forced, &[]).await, "2");
     assert_eq!(exposure().await, None);
-    outbox.clean_up().await;
-}
-
-#[tokio::test]
-async fn a_locked_day_is_kept_and_fails_the_command_only_when_it_is_a_day_overdue() {
-    let day = |name: &str, from: &str, to: &str| {
-        format!(
-            "DO $$ BEGIN EXECUTE format('CREATE TABLE {name} PARTITION OF outbox_messages FOR VALUES FROM (%L) TO (%L)', \
-             now() - interval '{from}', now() - interval '{to}'); END $$"
-        )
-    };
-    let outbox = TestOutbox::new("cleanup_locked_day", include_str!("../fixtures/daily_table.sql")).await;
-    let dump = connect(&outbox.config).await;
-    outbox.sql(&day("due", "25 h", "24 h")).await;
-    dump.batch_execute("BEGIN; LOCK ONLY outbox_messages IN ACCESS SHARE MODE").await.unwrap();
-    assert_eq!(outbox.prune("--yes").await.unwrap()["kept"], json!(["due"]));
-    dump.batch_execute("COMMIT").await.unwrap();
-    outbox.sql(&day("overdue", "27 h", "26 h")).await;
-    dump.batch_execute("BEGIN; LOCK ONLY outbox_messages IN ACCESS SHARE MODE").await.unwrap();
-    assert!(outbox.prune("--yes").await.unwrap_err().to_string().contains("more than a day overdue"));
-    dump.batch_execute("COMMIT").await.unwrap();
-    assert_eq!(outbox.prune("--yes").await.unwrap()["dropped"], json!(["overdue", "due"]));
-    outbox.clean_up().await;
-}
-
-#[tokio::test]
-async fn a_day_with_a_delete_trigger_is_dropped_only_after_its_rows_were_deleted() {
-    let outbox =
-        TestOutbox::new("cleanup_archived_day", &daily_table_without_comment("\"outbox_messages_p\"YYYYMMDD")).await;
-    outbox
-        .sql(
-            "COMMENT ON TABLE outbox_messages IS 'walpost: a partition for each day';
-             CREATE TABLE past PARTITION OF outbox_messages FOR VALUES FROM ('2020-01-01') TO ('2020-01-02');
-             CREATE TABLE archive (LIKE outbox_messages);
-             CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO archive SELECT old.*; RETURN NULL; END';
-             CREATE TRIGGER keep AFTER DELETE ON outbox_messages FOR EACH ROW EXECUTE FUNCTION keep()",
-        )
-        .await;
-    let row = "(aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', 'b', 'c', '2020-01-01')";
-    outbox.sql(&format!("INSERT INTO outbox_messages {row}")).await;
-    outbox.confirm().await;
-    assert_eq!(outbox.prune("--yes").await.unwrap()["deleted"], 1);
-    outbox.prune("--yes").await.unwrap();
-    assert_eq!(outbox.one("SELECT count(*) || ' ' || (to_regclass('past') IS NULL) FROM archive").await, "1 true");
     outbox.clean_up().await;
 }
 

@@ -51,11 +51,6 @@ impl Incident {
         if self == Incident::MistypedEvent { 5 } else { EVENTS_PER_SECOND }
     }
 
-    /// Returns whether the table has daily partitions instead of a ring. Only those change at midnight.
-    pub fn has_daily_partitions(self) -> bool {
-        self == Incident::Midnight
-    }
-
     pub fn play(self, stage: &mut Stage<'_>) -> Option<Step> {
         match self {
             Incident::ImportOn16 | Incident::ImportOn17 => import(&stage.sql()),
@@ -90,18 +85,8 @@ fn import(sql: &Sql) {
 
 fn midnight(stage: &Stage<'_>) {
     let job = stage.sql();
-    let last_day = job
-        .value("select max(inhrelid::regclass::text) from pg_inherits where inhparent = 'outbox_messages'::regclass");
-    let bounds =
-        job.value(&format!("select pg_get_expr(relpartbound, oid) from pg_class where relname = '{last_day}'"));
-    job.execute(&format!("drop table {last_day}; create table report (n int, line text)"));
+    job.execute("create table report (n int, line text)");
     job.execute("begin; insert into report values (0)");
-    if stage.peer.polls() {
-        stage.sql().execute(&format!("create table {last_day} partition of outbox_messages {bounds}"));
-    } else {
-        // This creates the missing day as the relay does, without waiting for the relay's next pass.
-        stage.walpost("prune --older-than 7d --yes").succeeds(seconds(60));
-    }
     job.execute("insert into report select n, repeat('x', 60) from generate_series(1, 1200000) n; commit");
 }
 

@@ -79,7 +79,7 @@ impl<'a> Stage<'a> {
             began_s: 0.0,
         };
         stage.create_topic(&aggregate_type);
-        stage.create_table(incident.has_daily_partitions());
+        stage.create_table();
         stage.add_replica();
         stage.writer = Some(Writer::at_rate(url, aggregate_type, incident.events_per_second()));
         stage.warm_up();
@@ -112,11 +112,7 @@ impl<'a> Stage<'a> {
         self.topics.push(topic);
     }
 
-    fn create_table(&self, has_daily_partitions: bool) {
-        if has_daily_partitions {
-            self.sql().execute(kit::DAILY_TABLE);
-        }
-        // The command keeps a table that exists.
+    fn create_table(&self) {
         self.walpost("setup --create-table --partition-by ring").succeeds(seconds(60));
         if self.peer.polls() {
             self.walpost("teardown --yes").succeeds(seconds(60));

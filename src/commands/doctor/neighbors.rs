@@ -3,7 +3,6 @@
 use super::{CheckResult, CheckSeverity};
 use crate::config::{Outbox, Table};
 use crate::database::catalog::{Inspection, neighbors};
-use crate::features::cleanup::partitions::days;
 use crate::features::evidence::mode::CleanupMode;
 use crate::features::evidence::outbox;
 use crate::postgres::{QueryError, SqlSession};
@@ -29,7 +28,7 @@ async fn index(session: &SqlSession, table: &Table, database: &Inspection) -> Re
     if !has_receipts && CleanupMode::asked_for(table).is_empty() {
         return Ok(None);
     }
-    let is_swept = table.own.prune.older_than.is_some() && !days::is_by_day(session, &outbox.table).await?;
+    let is_swept = table.own.prune.older_than.is_some();
     Ok(outbox.missing_index(session, is_swept).await?.map(|index| {
         CheckResult::warn(
             "table.index",

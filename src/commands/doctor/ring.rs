@@ -4,7 +4,7 @@ use super::{CheckResult, CheckSeverity};
 use crate::config::{AfterPublish, Table};
 use crate::database::catalog::{TableFacts, columns};
 use crate::diagnosis::ErrorChainText as _;
-use crate::features::cleanup::partitions::days;
+use crate::features::cleanup::partitions::relay_roles;
 use crate::features::cleanup::partitions::ring::Ring;
 use crate::names::quote_ident;
 use crate::postgres::{QueryError, SqlSession, grants_command_for};
@@ -54,7 +54,7 @@ async fn check_ring(
     if !is_pruned || table.own.after_publish == AfterPublish::Delete {
         return Ok(Some(CheckResult::ok(NAME, format!("{state}, and these settings do not turn it"))));
     }
-    for role in days::relay_roles(session, facts).await? {
+    for role in relay_roles(session, facts).await? {
         if !ring.is_permitted(session, Some(&role)).await? {
             let saw = format!("role {role} may not turn or empty the ring {name}");
             let remedy =

@@ -8,7 +8,7 @@ use crate::database::catalog::{self, TableFacts};
 use crate::database::encoding;
 use crate::database::rows::{due_questions, due_zone};
 use crate::diagnosis::ErrorChainText as _;
-use crate::features::cleanup::partitions::days;
+use crate::features::cleanup::partitions::relay_roles;
 use crate::features::scheduled::second_table::{REINSTALL, has_function};
 use crate::features::scheduled::{
     COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, due_table, rejection_remedy, trial,
@@ -42,7 +42,7 @@ pub(super) async fn checks(client: &Client, table: &Table, facts: &TableFacts) -
         let saw = format!("{} exists, but the function walpost.release_scheduled() does not", scheduled.name);
         checks.push(CheckResult::warn(SCHEDULE, saw, WHY, REINSTALL));
     }
-    for role in days::relay_roles(client, facts).await? {
+    for role in relay_roles(client, facts).await? {
         checks.extend(access(&scheduled.name, &role, scheduled.access(client, Some(&role)).await?));
     }
     if let Some(own) = catalog::tables_with_oids(client, &[scheduled.oid]).await?.first() {
@@ -113,7 +113,7 @@ async fn waiting_rows(client: &Client, table: &Table, facts: &TableFacts) -> Res
             checks.push(CheckResult::of(CheckSeverity::Fail, SCHEDULE, NO_START, problem));
             return Ok(checks);
         }
-        for role in days::relay_roles(client, facts).await? {
+        for role in relay_roles(client, facts).await? {
             checks.extend(access(&name, &role, due_table::access(client, facts.oid, Some(&role)).await?));
         }
         checks.extend(late_rows(&name, waiting_rows::TABLE, &due_table::late_rows(client, facts.oid).await?));

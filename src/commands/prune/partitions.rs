@@ -1,4 +1,4 @@
-//! Prunes the tables whose rows are removed a partition at a time: rings, and tables with daily partitions.
+//! Prunes a ring, whose rows are removed a partition at a time.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -9,92 +9,16 @@ use super::{PruneArgs, expect_deletion};
 use crate::commands::Console;
 use crate::config::Table;
 use crate::database::rows::criteria::RowCriteria;
-use crate::failure::{Failure, FailureKind, Fallible};
-use crate::features::cleanup::by_receipts::ReceiptScan;
+use crate::failure::Fallible;
 use crate::features::cleanup::cleaner::{Cleaner, DueRowCounts};
 use crate::features::cleanup::partitions::ring::{self, Ring};
-use crate::features::cleanup::partitions::{Obstacle, PrunedPartitions, days};
+use crate::features::cleanup::partitions::{Obstacle, PrunedPartitions};
 use crate::features::evidence::HorizonEvidence;
 use crate::features::evidence::mode::CleanupMode;
 use crate::postgres::{SqlSession, grants_command};
 use crate::units::{counted, human_seconds};
 
 impl PruneArgs {
-    /// Drops the old daily partitions, and creates those for the coming days.
-    pub(super) async fn prune_days(
-        &self,
-        session: &SqlSession,
-        table: &Table,
-        cleaner: &Cleaner,
-        older_than: Duration,
-        console: &mut Console<'_>,
-    ) -> Fallible {
-        let facts = &cleaner.outbox.table;
-        let name = facts.sql();
-        let age = human_seconds(older_than.as_secs_f64());
-        // Inserts fail without these partitions, so they are created even if nothing can be pruned.
-        let mut created =
-            if self.yes && !self.dry_run { days::create_ahead(session, facts).await? } else { Vec::new() };
-        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
-        let old = days::old(session, facts, older_than).await?;
-        if self.dry_run || !self.yes {
-            let preview = days::preview(session, cleaner, evidence, old.clone()).await?;
-            let is_done = self.dry_run || preview.removed.is_empty();
-            if is_done && self.json {
-                let kept = kept_names(&preview);
-                let report = json!({ "table": name, "dropped": [], "would_drop": preview.removed, "kept": kept });
-                return Ok(writeln!(console, "{report:#}")?);
-            }
-            console.dialog(self.json, |console| {
-                writeln!(console, "partitions of {name} older than {age} that can be dropped: {}", removed(&preview))?;
-                list_kept(&preview, console)?;
-                if is_done { Ok(()) } else { console.confirm("yes", "delete them") }
-            })?;
-            if is_done {
-                return Ok(writeln!(console, "nothing was dropped")?);
-            }
-        }
-        created.extend(days::create_ahead(session, facts).await?);
-        expect_deletion(session, table, cleaner, older_than).await?;
-        let pruned = days::drop_published(session, cleaner, evidence, old).await?;
-        // The receipts of the dropped rows are no longer needed.
-        let mut receipts = ReceiptScan::default();
-        while !receipts.is_over() && receipts.young_batches == 0 {
-            receipts.step(session, &cleaner.outbox, None).await?;
-        }
-        if self.json {
-            let kept = kept_names(&pruned);
-            let report = json!({ "table": name, "made": created, "dropped": pruned.removed, "kept": kept });
-            writeln!(console, "{report:#}")?;
-        } else {
-            let dropped = counted(pruned.removed.len() as u64, "partition");
-            writeln!(console, "{dropped} dropped, {} created for the coming days", created.len())?;
-            list_kept(&pruned, console)?;
-            self.explain(&pinning_rows(session, cleaner, evidence, &pruned).await?, console)?;
-        }
-        match days::overdue(session, facts, older_than, &pruned.kept).await? {
-            Some(problem) => Err(Failure::diagnosed(FailureKind::Temporary, problem)),
-            None => Ok(()),
-        }
-    }
-
-    /// Creates the coming days of a table whose rows are deleted one by one, and drops those that earlier runs have emptied.
-    pub(super) async fn maintain_days(
-        &self,
-        session: &SqlSession,
-        cleaner: &Cleaner,
-        older_than: Duration,
-    ) -> Fallible {
-        if self.dry_run || !self.yes {
-            return Ok(());
-        }
-        let facts = &cleaner.outbox.table;
-        days::create_ahead(session, facts).await?;
-        let evidence = &cleaner.outbox.horizon(session, self.include_earlier).await??;
-        days::drop_published(session, cleaner, evidence, days::old(session, facts, older_than).await?).await?;
-        Ok(())
-    }
-
     /// Empties the old partitions of a ring, turns it, and deletes the rows that have reached the age of single rows.
     pub(super) async fn prune_ring(
         &self,
@@ -230,10 +154,6 @@ async fn pinning_rows(
 
 fn removed(pruned: &PrunedPartitions) -> String {
     if pruned.removed.is_empty() { "none".to_owned() } else { pruned.removed.join(", ") }
-}
-
-fn kept_names(pruned: &PrunedPartitions) -> Vec<&str> {
-    pruned.kept.iter().map(|partition| partition.name.as_str()).collect()
 }
 
 fn kept_with_reasons(pruned: &PrunedPartitions) -> Vec<Value> {

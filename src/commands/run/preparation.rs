@@ -20,6 +20,7 @@ use crate::database::state::table_list::{Moment, RowRange, Watches};
 use crate::database::state::{checkpoint, definition, shard_layout, steps};
 use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
+use crate::features::cleanup::partitions::supply;
 use crate::features::recovery::first_rows;
 use crate::features::recovery::new_tables::{self, NewTable};
 use crate::features::shards;
@@ -99,6 +100,7 @@ impl Preparation {
 
     async fn upgrade_or_check_schema(&self, client: &SqlSession) -> Fallible {
         if !self.sets_up && !self.settings.is_development {
+            refuse_if(supply::any_lacking_default(client, &Outbox::declared(&self.settings)).await?)?;
             return Ok(Schema::read(client).await?.require_usable_or_missing()?);
         }
         let args = &SetupArgs { at_start: true, ..SetupArgs::default() };

@@ -10,28 +10,16 @@ use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::database::state::{checkpoint, interval};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
-use crate::features::cleanup::partitions::days;
 use crate::features::predecessor::continuity;
 use crate::features::predecessor::poller::unmarked_rows;
 
 impl Setup<'_> {
-    /// Creates the next daily partitions, stores the table's definition, and begins its interval. Streaming needs
-    /// neither the partitions nor the interval, so a failure to create them is only printed.
+    /// Stores the table's definition, and begins its interval. Streaming does not need the interval, so a failure to
+    /// begin it is only printed.
     pub(super) async fn finish_table(&mut self, table: &Table) -> Fallible {
         let Some(facts) = self.find_table(table).await? else { return Ok(()) };
         let Ok(mapping) = columns::mapping(table, &facts) else { return Ok(()) };
         let client = self.client;
-        if days::is_by_day(client, &facts).await? {
-            match days::create_ahead(client, &facts).await {
-                Ok(created) => self.print_partitions(&created)?,
-                Err(error) => writeln!(
-                    self.out,
-                    "warning: partitions for the coming days are missing: {}; {}",
-                    error.text(),
-                    days::remedy()
-                )?,
-            }
-        }
         let out = &mut self.out;
         refuse_if(definition::store(client, table, &facts, DefinitionWriter::Setup).await?)?;
         if let Err(error) = interval::begin(client, table, &facts, &mapping).await {
@@ -41,13 +29,6 @@ impl Setup<'_> {
                 facts.sql(),
                 error.text()
             )?;
-        }
-        Ok(())
-    }
-
-    fn print_partitions(&mut self, created: &[String]) -> Fallible {
-        if let Some(last) = created.last() {
-            writeln!(self.out, "partitions: {} created, up to {last}", created.len())?;
         }
         Ok(())
     }

@@ -64,8 +64,9 @@ impl Setup<'_> {
         self.args.write_plan(&plan, self.out)
     }
 
-    /// Adds the objects of `--install`, and those for rows that are not due yet.
+    /// Adds the objects of `--install`, and those that only some tables need.
     async fn add_optional_steps(&mut self, outbox: &Outbox, plan: &mut SetupPlan) -> Fallible {
+        plan.steps.extend(self.daily_table_steps(outbox).await?);
         if let Some((table, steps)) = self.plan_installation(outbox).await? {
             plan.steps.extend(steps);
             if self.args.install.contains(&OptionalObject::Record) {

@@ -66,7 +66,12 @@ pub(crate) fn unmarked_moves(table: &TableFacts, mapped: &[String]) -> Option<Di
 
 /// Warns about a default partition, whose rows maintenance usually moves with DELETE and INSERT.
 pub(crate) fn default_partition(table: &TableFacts) -> Option<Diagnosis> {
-    let partitions = Some(table.default_partitions.join(", ")).filter(|partitions| !partitions.is_empty())?;
+    // No program moves the rows of the partition that `setup` has added.
+    let is_own = |name: &String| name.contains(super::daily_tables::SUFFIX);
+    if table.default_partitions.iter().all(is_own) {
+        return None;
+    }
+    let partitions = table.default_partitions.join(", ");
     Some(Diagnosis::new(
         format!(
             "{} has a default partition, {partitions}: a row that is moved out of it is an INSERT in the WAL, and is \

@@ -10,7 +10,6 @@ use crate::config::{Preset, Settings};
 use crate::names::{TableName, quote_ident, quote_literal};
 use crate::sql::{block, fill, without_comments};
 
-pub(crate) mod day_routines;
 mod grants;
 pub(crate) mod ring;
 pub(crate) mod schema;
@@ -52,7 +51,7 @@ pub struct DesiredState<'a> {
     pub grant_update: Option<Vec<String>>,
     /// Whether the role may delete published rows.
     pub grant_delete: bool,
-    /// Whether the role may empty or drop old partitions.
+    /// Whether the role may empty old partitions.
     pub grant_drop: bool,
     /// Plan only what several tables share, with an empty publication. Each table then has its own plan.
     pub without_table: bool,

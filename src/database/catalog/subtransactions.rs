@@ -34,10 +34,6 @@ pub(crate) fn has_stable_tables(
         ("table_oids", &*format!("'{{{}}}'", tables.map(|oid| oid.to_string()).collect::<Vec<_>>().join(","))),
         ("own_publication", &quote_literal(&settings.postgres.publication)),
         ("further_changes", if tables_can_join { statement!(subtransactions, dropped_tables) } else { "" }),
-        (
-            "is_unused_day",
-            &fill(statement!(subtransactions, is_unused_day), &[("is_daily", statement!(days, is_daily))]),
-        ),
         ("own_slot", &quote_literal(&settings.postgres.slot)),
         ("streamed_xid", &format!("'{xid}'")),
     ];

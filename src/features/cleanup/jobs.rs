@@ -12,12 +12,11 @@ use crate::config::Table;
 use crate::database::catalog::ColumnFacts;
 use crate::database::rows::selection;
 use crate::database::state::definition;
-use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
 use crate::features::cleanup::by_horizon::CleanupScan;
 use crate::features::cleanup::by_receipts::{self, ReceiptScan};
 use crate::features::cleanup::cleaner::Cleaner;
-use crate::features::cleanup::partitions::{KeptPartition, Obstacle, days};
+use crate::features::cleanup::partitions::{KeptPartition, Obstacle};
 use crate::features::evidence::mode::CleanupMode;
 use crate::features::evidence::{HorizonEvidence, InspectedOutbox};
 use crate::features::predecessor::poller;
@@ -50,9 +49,6 @@ pub(super) struct JobContext<'a, 'session> {
     pub status: &'a ProcessStatus,
     /// The table's name or pattern in the settings.
     pub name: &'a str,
-    pub is_by_day: bool,
-    /// Whether pruning deletes single rows. It does not if it may drop whole days.
-    pub deletes_rows: bool,
     pub lacks_index: bool,
 }
 
@@ -232,12 +228,6 @@ pub(super) struct PruneJob {
     /// beginning, and so finds the rows of long transactions and rows that were parked.
     resume: Option<(i64, Instant)>,
     rotation: Option<ReceiptScan>,
-    /// The old partitions that the previous pass could not drop. Each is logged once.
-    kept: Vec<KeptPartition>,
-    /// The transactions that had locked the table when a drop timed out. Another attempt would only make inserts wait.
-    lock_holders: Vec<String>,
-    /// The description of a partition that locks have kept for too long.
-    pub overdue: Option<Diagnosis>,
 }
 
 impl PruneJob {
@@ -250,7 +240,7 @@ impl PruneJob {
         if let Some(cleaner) = cleaner {
             next_at = self.prune_by_horizon(context, cleaner).await?;
         }
-        self.go_through_receipts(context, if context.deletes_rows { cleaner } else { None }).await?;
+        self.go_through_receipts(context, cleaner).await?;
         if cleaner.is_some() {
             context.status.cleanup.pruned(context.name);
         }
@@ -263,49 +253,11 @@ impl PruneJob {
     async fn prune_by_horizon(&mut self, context: &JobContext<'_, '_>, cleaner: &Cleaner) -> Fallible<Instant> {
         let evidence = context.evidence().await?;
         let started = Instant::now();
-        if let (true, CleanupMode::Delete { older_than }) = (context.is_by_day, cleaner.mode) {
-            self.drop_days(context, cleaner, &evidence, older_than).await?;
-        }
-        if !context.deletes_rows {
-            return Ok(after_sweep(started));
-        }
         let resume = self.resume.filter(|(_, until)| started < *until);
         let pass = context.sweep(cleaner, &evidence, resume.map_or(i64::MIN, |(id, _)| id)).await?;
         self.resume = Some((pass.done_to, resume.map_or_else(|| after_sweep(started), |(_, until)| until)));
         // With a cursor, every sweep reads the whole table.
         Ok(Instant::now() + (pass.cursor_time.unwrap_or_default() * 20).min(SWEEP_PAUSE.1))
-    }
-
-    async fn drop_days(
-        &mut self,
-        context: &JobContext<'_, '_>,
-        cleaner: &Cleaner,
-        evidence: &HorizonEvidence,
-        older_than: Duration,
-    ) -> Fallible {
-        let (session, table) = (context.session, &context.outbox.table);
-        if !self.lock_holders.is_empty() {
-            let holders = days::lock_holders(session, table).await?;
-            self.lock_holders.retain(|holder| holders.contains(holder));
-        }
-        if self.lock_holders.is_empty() {
-            let old = days::old(session, table, older_than).await?;
-            let pruned = days::drop_published(session, cleaner, evidence, old).await?;
-            if pruned.is_kept_by(&Obstacle::Locked) {
-                self.lock_holders = days::lock_holders(session, table).await?;
-            }
-            if !pruned.removed.is_empty() {
-                tracing::info!("dropped partitions whose rows are all in Kafka: {}", pruned.removed.join(", "));
-            }
-            log_kept(&pruned.kept, &self.kept);
-            self.kept = pruned.kept;
-        }
-        let overdue = days::overdue(session, table, older_than, &self.kept).await?;
-        if let (Some(problem), None) = (&overdue, &self.overdue) {
-            tracing::warn!("{problem}");
-        }
-        self.overdue = overdue;
-        Ok(())
     }
 
     async fn go_through_receipts(&mut self, context: &JobContext<'_, '_>, cleaner: Option<&Cleaner>) -> Fallible {

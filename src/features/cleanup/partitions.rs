@@ -1,6 +1,6 @@
-//! Decides whether all rows of one partition may be removed at once, for both the ring and daily partitions.
+//! Decides whether all rows of one partition may be removed at once.
 //!
-//! `TRUNCATE` and `DROP TABLE` ignore snapshots and policies. The partition must therefore be locked against writes before
+//! `TRUNCATE` ignores snapshots and policies. The partition must therefore be locked against writes before
 //! its rows are counted, and no policy may hide a row from that count. A lock that blocks writers must never wait for a
 //! stronger one while others wait for it, because Postgres could then abort the application's transaction as deadlocked.
 
@@ -14,8 +14,8 @@ use crate::features::evidence::HorizonEvidence;
 use crate::postgres::query::{self, Params, QueryError};
 use crate::postgres::{Client, Transaction};
 
-pub(crate) mod days;
 pub(crate) mod ring;
+pub(crate) mod supply;
 
 /// The reasons why an old partition keeps its rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,9 +56,9 @@ pub(crate) struct Observer {
     minds_empty: bool,
 }
 
-/// Returns an observer of a ring or of a table with daily partitions. `slot` is the name of the outbox's slot.
+/// Returns an observer of a ring. `slot` is the name of the outbox's slot.
 pub(crate) async fn observer(client: &Client, table: &TableFacts, slot: &str) -> Result<Option<Observer>, QueryError> {
-    let params: Params<'_> = &[&table.oid, &table.is_ring, &slot];
+    let params: Params<'_> = &[&table.oid, &slot];
     let found = query::read(client, &table.sql()).first(statement!(partitions, observer), params).await?;
     Ok(found.map(|(description, minds_empty)| Observer { description, minds_empty }))
 }
@@ -111,6 +111,11 @@ pub(crate) async fn tables(
     catalog::tables_with_oids(client, &oids).await
 }
 
+/// Returns the session's role and, if that owns the table, the roles that have a relay's privileges on it.
+pub(crate) async fn relay_roles(client: &Client, table: &TableFacts) -> Result<Vec<String>, QueryError> {
+    query::read(client, "the table's privileges").all(statement!(partitions, relay_roles), &[&table.oid]).await
+}
+
 /// Begins a transaction with the locks that block no writer, for which Postgres may have to cancel an autovacuum. The
 /// outbox comes first, as in a migration.
 pub(super) async fn begin<'c>(
@@ -132,11 +137,6 @@ pub(super) async fn lock(client: &Client, partition: &str, mode: &str, lock_time
         .batch(&format!("{lock_timeout}; LOCK TABLE {partition} IN {mode} MODE"))
         .await?;
     oid_of(client, partition).await
-}
-
-/// Returns whether another transaction waits for this one's locks.
-pub(super) async fn blocks_others(client: &Client, table: &TableFacts, partition_oid: u32) -> Result<bool, QueryError> {
-    query::read(client, "pg_locks").one(statement!(partitions, blocks_others), &[&table.oid, &partition_oid]).await
 }
 
 pub(super) async fn oid_of(client: &Client, partition: &str) -> Result<u32, QueryError> {

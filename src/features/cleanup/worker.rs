@@ -18,9 +18,9 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::cleanup::by_receipts;
 use crate::features::cleanup::cleaner::{self, Cleaner};
-use crate::features::cleanup::partitions::days::job::PartitionJob;
 use crate::features::cleanup::partitions::ring::job::RingJob;
-use crate::features::cleanup::partitions::{self, days, ring};
+use crate::features::cleanup::partitions::supply::{self, SupplyWatch};
+use crate::features::cleanup::partitions::{self, ring};
 use crate::features::evidence::mode::CleanupMode;
 use crate::features::evidence::{HorizonUnavailable, InspectedOutbox, outbox};
 use crate::postgres::{QueryError, SqlSession, grants_command};
@@ -45,7 +45,7 @@ pub(super) struct TableWorker {
     warned: Option<(FailureKind, Instant)>,
     /// Whether the last failure was not reported, and no pass has succeeded since.
     is_retrying_quietly: bool,
-    partitions: PartitionJob,
+    partitions: SupplyWatch,
     ring: RingJob,
     /// The request for one last pass, after which the worker ends.
     last_pass: Shutdown,
@@ -73,9 +73,6 @@ struct InspectedTable {
     ring: Option<Cleaner>,
     /// Whether each lookup reads all of a large table.
     lacks_index: bool,
-    is_by_day: bool,
-    /// Whether rows are deleted one by one although the table has partitions.
-    has_observer: bool,
     at: Instant,
 }
 
@@ -97,7 +94,7 @@ impl TableWorker {
             modes,
             warned: None,
             is_retrying_quietly: false,
-            partitions: PartitionJob::default(),
+            partitions: SupplyWatch::default(),
             ring: RingJob::default(),
             last_pass,
             after_publish: AfterPublishJob::default(),
@@ -196,10 +193,17 @@ impl TableWorker {
             return Ok(None);
         }
         // This future exists once for every table, so it must not contain large futures or values.
-        self.table = Box::pin(definition::apply_to_table(session, &self.table)).await?;
+        match Box::pin(definition::apply_to_table(session, &self.table)).await {
+            Ok(table) => self.table = table,
+            Err(error) => {
+                // The partitions can run out while the stored state still awaits its upgrade.
+                let _ = Box::pin(self.partitions.run(session, &self.table, &self.status)).await;
+                return Err(error.into());
+            }
+        }
         let (kind, is_by_time, has_work) = Box::pin(async {
             let table = outbox::find_table(session, &self.table).await?;
-            let is_by_time = days::supplier(session, &table).await?.is_some();
+            let is_by_time = supply::is_by_time(session, &table).await?;
             let has_work =
                 !self.modes.is_empty() || is_by_time || has_receipts(&outbox::find(session, &self.table).await?);
             Fallible::<_>::Ok((table.kind, is_by_time, has_work))
@@ -209,7 +213,7 @@ impl TableWorker {
             self.status.report_partitions(&self.table.own.name, None);
         }
         if !has_work {
-            // A migration can replace the only table with one that has daily partitions. In a list, that gets a new worker.
+            // A migration can replace the only table with a partitioned one. In a list, that gets a new worker.
             let may_get_work = kind == RelationKind::Partitioned || self.table.outbox.kind().requires_its_table();
             return Ok(may_get_work.then_some(IDLE_INSPECT_EVERY));
         }
@@ -263,7 +267,7 @@ impl TableWorker {
         is_last_pass: bool,
     ) -> Fallible<Box<InspectedTable>> {
         let session = turn.session();
-        // Partitions are created first, because inserts depend on them and the remaining steps may fail.
+        // This comes first, because inserts depend on the partitions and the remaining steps may fail.
         if is_by_time {
             Box::pin(self.partitions.run(session, &self.table, &self.status)).await?;
         }
@@ -287,8 +291,6 @@ impl TableWorker {
             outbox,
             status: &self.status,
             name: self.table.entry_name(),
-            is_by_day: table.is_by_day,
-            deletes_rows: !table.is_by_day || table.has_observer,
         };
         // The ring comes first, because it turns even if the other jobs lack evidence.
         match &table.ring {
@@ -311,7 +313,7 @@ impl TableWorker {
         Ok(table)
     }
 
-    /// Reports the rows and the partitions that a successful pass has had to keep.
+    /// Reports the rows that a successful pass has had to keep.
     async fn report_kept_rows(&mut self, session: &SqlSession, table: &InspectedTable) -> Fallible {
         let mut rejections = None;
         for cleaner in [&table.after_publish, &table.prune].into_iter().flatten() {
@@ -322,27 +324,20 @@ impl TableWorker {
         {
             tracing::warn!("{rejections}");
         }
-        let problem = self.prune.overdue.as_ref().or(rejections.as_ref());
-        self.status.cleanup.set_failure(&self.table.own.name, problem.map(ToString::to_string));
+        self.status.cleanup.set_failure(&self.table.own.name, rejections.as_ref().map(ToString::to_string));
         self.named_rejections = rejections;
         Ok(())
     }
 
     async fn inspect(&mut self, session: &SqlSession) -> Fallible<InspectedTable> {
         self.table = definition::apply_to_table(session, &self.table).await?;
-        let mut modes = self.modes.clone();
         let at = Instant::now();
         let outbox = outbox::find(session, &self.table).await?;
-        let is_by_day = days::is_by_day(session, &outbox.table).await?;
-        if is_by_day && modes == [CleanupMode::DELETE_ALL] {
-            // Deleting rows leaves empty partitions.
-            modes.extend(self.table.own.prune.older_than.map(|older_than| CleanupMode::Delete { older_than }));
-        }
         let mut observer = None;
-        if is_by_day || outbox.table.is_ring {
+        if outbox.table.is_ring {
             observer = partitions::observer(session, &outbox.table, &outbox.name).await?;
         }
-        let is_swept = self.table.own.prune.older_than.is_some() && (!is_by_day || observer.is_some());
+        let is_swept = self.table.own.prune.older_than.is_some();
         let missing = outbox.missing_index(session, is_swept).await?;
         let missing = missing.filter(|index| index.is_table_large);
         if let Some(index) = missing.as_ref().filter(|_| !std::mem::replace(&mut self.has_named_index, true)) {
@@ -352,17 +347,9 @@ impl TableWorker {
                 index.creation
             );
         }
-        let mut table = InspectedTable {
-            lacks_index: missing.is_some(),
-            is_by_day,
-            has_observer: observer.is_some(),
-            outbox,
-            after_publish: None,
-            prune: None,
-            ring: None,
-            at,
-        };
-        for mode in modes {
+        let mut table =
+            InspectedTable { lacks_index: missing.is_some(), outbox, after_publish: None, prune: None, ring: None, at };
+        for mode in self.modes.clone() {
             let cleaner = cleaner::of_table(session, &self.table, mode).await?;
             match mode {
                 _ if mode.is_immediate() => table.after_publish = Some(cleaner),

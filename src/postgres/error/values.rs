@@ -14,7 +14,7 @@ const QUOTES_NAMES: [&str; 3] = ["22021", "22023", "22P05"];
 /// The functions of Postgres that report the message of a procedure.
 const RAISING_ROUTINES: [&str; 4] = ["exec_stmt_raise", "exec_stmt_assert", "PLy_", "plperl_"];
 /// walpost's own blocks and functions, as the context of an error names them.
-const OWN_PROCEDURES: [&str; 5] = ["inline_code_block", "release_scheduled(", "create_days_", "lock_day_", "drop_day_"];
+const OWN_PROCEDURES: [&str; 2] = ["inline_code_block", "release_scheduled("];
 /// The quotation marks of Postgres's translations.
 const QUOTES: [char; 6] = ['"', '«', '»', '„', '“', '”'];
 

@@ -1,9 +1,6 @@
-//! A relay that owns nothing maintains the daily partitions, gains no other privilege, and announces a shortage.
+//! A table with the daily partitions of an earlier release accepts every insert after `setup`, and can move to the ring.
 
 use kit::*;
-
-const PARTITIONS: &str = "select count(*) from pg_inherits where inhparent = 'outbox_messages'::regclass";
-const FUNCTIONS: &str = "from pg_proc where pronamespace = 'walpost'::regnamespace";
 
 /// Lets an owner without `REPLICATION` create the table, and the role `relay` the slot.
 fn installed(postgres: &Postgres) -> ShortPayloadOutbox {
@@ -15,7 +12,6 @@ fn installed(postgres: &Postgres) -> ShortPayloadOutbox {
     outbox.sql.execute(&format!("set role owner; {DAILY_TABLE} {sequence}; reset role"));
     log_in(&mut outbox, postgres, "owner").refuses("setup --grants relay", 77);
     log_in(&mut outbox, postgres, "relay").run("setup");
-    assert_eq!(outbox.sql.number(PARTITIONS), 8);
     outbox
 }
 
@@ -24,106 +20,44 @@ fn log_in<'a>(outbox: &'a mut ShortPayloadOutbox, postgres: &Postgres, role: &st
     outbox.set("DATABASE_URL", &url)
 }
 
-/// Drops the partition of the day after tomorrow, and returns that day.
-fn drop_coming_day(sql: &Sql) -> String {
-    let day = sql.value("select (now() at time zone 'UTC')::date + 2");
-    sql.execute(&format!("drop table outbox_messages_p{}", day.replace('-', "")));
-    day
-}
-
 #[test]
-fn the_relay_creates_days_and_drops_only_published_ones_slow() {
+fn a_relay_waits_for_the_default_partition_and_then_prunes_row_by_row_slow() {
     let postgres = Postgres::start_major(14);
     let mut outbox = installed(&postgres);
-    assert_eq!(outbox.sql.number(&format!("select count(*) {FUNCTIONS}")), 1, "dropping needs pruning");
-    log_in(&mut outbox, &postgres, "postgres").set("PRUNE_OLDER_THAN", "7d").run("setup --grants relay");
-    let is_restricted = "proowner = 'owner'::regrole and not has_function_privilege('app', oid, 'execute')";
-    assert_eq!(outbox.sql.number(&format!("select count(*) {FUNCTIONS} and {is_restricted}")), 3);
-
-    let as_relay = Sql::connect(&postgres.url_as("relay", &outbox.name));
-    for action in ["lock", "drop"] {
-        let function = outbox.sql.value(&format!("select oid::regproc {FUNCTIONS} and proname ^@ '{action}'"));
-        for day in ["(now() at time zone 'UTC')::date", "current_date + 3", "null"] {
-            let error = as_relay.try_execute(&format!("select {function}({day})")).unwrap_err();
-            assert_eq!(error.code().map(|code| code.code()), Some("22023"), "{error:?}");
-        }
-    }
-
     let as_owner = Sql::connect(&postgres.url_as("owner", &outbox.name));
-    // The row without a payload is parked.
-    for (day, payload) in [(1, "null"), (2, "'1'")] {
-        as_owner.execute(&format!(
-            "create table day{day} partition of outbox_messages \
-             for values from ('2020-01-0{day} 00:00Z') to ('2020-01-0{day} 24:00Z')"
-        ));
+    // This is the table as an earlier release leaves it.
+    let last_end = outbox.sql.value("select (now() at time zone 'UTC')::date + 2");
+    as_owner.execute(&format!(
+        "drop table outbox_messages_other_days; comment on table outbox_messages is 'walpost: a partition for each day';
+         create table days partition of outbox_messages for values from ('2020-01-01Z') to ('{last_end}Z')"
+    ));
+    log_in(&mut outbox, &postgres, "owner").set("PRUNE_OLDER_THAN", "7d");
+    let setup = outbox.walpost("setup --grants relay");
+    let time = format!("{last_end}T00:00:00Z");
+    let check =
+        log_in(&mut outbox, &postgres, "relay").walpost("doctor --json").output(seconds(60)).check("table.partitions");
+    assert!(check.outcome == "fail" && check.saw.contains(&time), "{check:?}");
+    assert!(outbox.refuses("run --setup --until-caught-up", 78).contains(&time));
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_log(&time, seconds(30));
+    assert!(!relay.readyz().0);
+    let end = outbox.sql.number(&format!("select extract(epoch from timestamptz '{time}')::int8")) as f64;
+    wait_for(seconds(40), "the metric", || relay.metric("walpost_partitions_end_timestamp_seconds", "") == Some(end));
+
+    let said = setup.succeeds(seconds(60)).stdout;
+    assert!(said.contains("default partition of") && !said.contains("is moved out of it"), "{said}");
+    relay.wait_streaming();
+    for (payload, time) in [(1, "'2019-01-01'"), (2, "'2020-01-02'"), (3, "now()"), (4, "now() + '30 days'")] {
         as_owner.execute(&format!(
             "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
-             values ('order', {day}, 'Placed', {payload}, '2020-01-0{day} 12:00Z')"
+             values ('order', 'k', 'Placed', '{payload}', {time})"
         ));
     }
-    as_owner.execute(
-        "alter table outbox_messages enable row level security; create policy relay on outbox_messages using (true)",
-    );
-    as_owner.execute("comment on table outbox_messages is 'Domain events'");
-    let day = drop_coming_day(&as_owner);
-    let relay = log_in(&mut outbox, &postgres, "relay").walpost("run").spawn();
+    outbox.wait_published("1 2 3 4");
     outbox.wait_horizon();
-    relay.settle();
-    let exists = |table: &str| outbox.sql.is_true(&format!("select to_regclass('{table}') is not null"));
-    wait_for(seconds(90), "the published day to be dropped", || !exists("day2"));
-    assert!(exists("day1"));
-    assert!(exists(&format!("outbox_messages_p{}", day.replace('-', ""))));
-    assert_eq!(outbox.published(), "1");
-}
-
-#[test]
-fn a_shortage_is_announced_with_its_time_until_the_owner_grants_the_functions_slow() {
-    let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = installed(&postgres);
-    let check =
-        |outbox: &ShortPayloadOutbox| outbox.walpost("doctor --json").output(seconds(60)).check("table.partitions");
-    outbox.sql.execute(&outbox.sql.value(&format!("select 'drop function ' || oid::regproc {FUNCTIONS}")));
-    let advice = check(log_in(&mut outbox, &postgres, "owner"));
-    assert!(advice.outcome == "warn" && advice.remedy.contains("`walpost setup --grants relay`"), "{advice:?}");
-
-    let time = format!("{}T00:00:00Z", drop_coming_day(&outbox.sql));
-    let shortage = check(log_in(&mut outbox, &postgres, "relay"));
-    assert!(shortage.outcome == "warn" && shortage.saw.contains(&time), "{shortage:?}");
-    let relay = outbox.walpost("run").spawn();
-    let warning = relay.wait_status(seconds(40), "the warning", |status| status["warnings"].get(0).cloned());
-    assert!(warning["name"] == "partition_shortage" && warning["reason"].to_string().contains(&time), "{warning}");
-    let end = outbox.sql.number(&format!("select extract(epoch from timestamptz '{time}')::int8"));
-    assert_eq!(relay.metric("walpost_partitions_end_timestamp_seconds", ""), Some(end as f64));
-
-    log_in(&mut outbox, &postgres, "owner").run("setup --grants relay");
-    assert_eq!(check(log_in(&mut outbox, &postgres, "relay")).outcome, "ok");
-    wait_for(seconds(40), "the warning to end", || relay.metric("walpost_warning", "partition_shortage") == Some(0.0));
-
     relay.stop();
-    let farewell = outbox.run("teardown --yes").stdout;
-    let remedy = farewell.lines().find_map(|line| line.split_once("as its owner: ")).expect("a warning").1;
-    outbox.sql.execute(remedy);
-}
-
-#[test]
-fn a_drop_is_not_repeated_while_the_same_dump_runs_slow() {
-    let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ShortPayloadOutbox::with(&postgres, DAILY_TABLE);
-    outbox.set("PRUNE_OLDER_THAN", "1h").run("setup");
-    let bounds = "format('(%L) to (%L)', now() - interval '26 h', now() - interval '24 h')";
-    let bounds = outbox.sql.value(&format!("select {bounds}"));
-    outbox.sql.execute(&format!("create table due partition of outbox_messages for values from {bounds}"));
-    let dump = postgres.sql(&outbox.name);
-    dump.execute("begin; select from outbox_messages");
-    let relay = outbox.walpost("run").spawn();
-    relay.wait_log("due is kept", seconds(60));
-    // The metric has the time of the last pass. Only the relay's own timer starts the next one.
-    let first_pass = outbox.sql.number("select extract(epoch from now())::int8") as f64;
-    wait_for(seconds(120), "another pass", || {
-        relay.metric("walpost_last_prune_timestamp_seconds", "") > Some(first_pass + 30.0)
-    });
-    assert_eq!(postgres.log().matches("due to lock timeout").count(), 1);
-    assert_eq!(relay.metric("walpost_cleanup_failing", ""), Some(0.0));
+    outbox.run("prune --yes");
+    assert_eq!(outbox.sql.value("select string_agg(payload::text, ' ' order by id) from outbox_messages"), "3 4");
 }
 
 /// Runs the guide's commands, and returns how many it has found.

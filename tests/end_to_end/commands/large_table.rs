@@ -44,14 +44,7 @@ fn daily_partitions_are_not_read_whole_slow() {
     insert(&outbox, 3, "recent", "1 second");
     outbox.sql.execute("vacuum analyze outbox_messages");
     outbox.catch_up();
-    let oldest = outbox.sql.value("select tableoid::regclass from outbox_messages where id = 1");
-    let (dropped, kept) = (format!("can be dropped: {oldest}"), format!("{oldest} is kept"));
-    let previews = [
-        ("prune --older-than 7d --include-earlier --dry-run", &*dropped),
-        ("prune --older-than 7d --dry-run", &*kept),
-        ("prune --older-than 30d --dry-run", "can be dropped: none"),
-    ];
-    assert_reads_little(&outbox, &[&COMMANDS[..2], &previews[..]].concat());
+    assert_reads_little(&outbox, &COMMANDS);
 }
 
 #[test]

@@ -223,39 +223,23 @@ fn an_unreported_rollback_hides_neither_a_new_partition_nor_a_new_column() {
 }
 
 #[test]
-fn a_new_daily_partition_causes_a_fallback_only_if_it_may_have_had_a_row() {
+fn a_new_partition_causes_a_fallback() {
     let postgres = postgres();
-    let insert = "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at)";
-    let future_row = format!("{insert} values ('a', 'k', 'e', '0', '2999-01-01 12:00Z')");
-    let truncated = format!("{future_row}; truncate new_day");
-    for (year, statement, published, fallbacks) in [
-        (2999, "", "1", 0),
-        (2001, "", "1", 1),
-        (2999, &future_row, "0 1", 1),
-        (2999, &truncated, "0 1", 1),
-        (2999, "begin; lock new_day", "1", 1),
-    ] {
-        let outbox = ShortPayloadOutbox::with(&postgres, &format!("{DAILY_TABLE} create table bulk (n int)"));
-        // The first partitions must be older than the slot.
-        for command in ["setup", "teardown --yes", "setup"] {
-            outbox.run(command);
-        }
-        let relay = start(outbox.walpost("run"));
-        let [job, other] = [(); 2].map(|()| postgres.sql(&outbox.name));
-        job.execute("begin; insert into bulk values (0)");
-        other.execute(&format!(
-            "create table new_day partition of outbox_messages for values from ('{year}-01-01Z') to ('{year}-01-02Z')"
-        ));
-        other.execute(statement);
-        job.execute(&format!("{BULK} {insert} values ('a', 'k', 'e', '1', now()); commit"));
-        wait_for(seconds(30), "a decision on the transaction", || outcomes(&relay) != [0; 3]);
-        other.execute("rollback");
-        outbox.wait_published(published);
-        assert_eq!(outcomes(&relay)[2], fallbacks, "{year}: {statement}");
-        let names_the_error =
-            relay.log().lines().any(|line| line.contains("could not check") && line.contains("lock timeout"));
-        assert_eq!(names_the_error, statement.contains("lock"), "{}", relay.log());
+    let outbox = ShortPayloadOutbox::with(&postgres, &format!("{DAILY_TABLE} create table bulk (n int)"));
+    // The first partition must be older than the slot.
+    for command in ["setup", "teardown --yes", "setup"] {
+        outbox.run(command);
     }
+    let relay = start(outbox.walpost("run"));
+    let insert = "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at)";
+    let job = postgres.sql(&outbox.name);
+    job.execute("begin; insert into bulk values (0)");
+    outbox.sql.execute(
+        "create table new_day partition of outbox_messages for values from ('2999-01-01Z') to ('2999-01-02Z')",
+    );
+    job.execute(&format!("{BULK} {insert} values ('a', 'k', 'e', '1', '2999-01-01 12:00Z'); commit"));
+    outbox.wait_published("1");
+    assert_eq!(outcomes(&relay)[2], 1);
 }
 
 #[test]

@@ -175,6 +175,49 @@ fn the_events_that_an_earlier_release_has_deferred_arrive_in_order() {
     }
 }
 
+#[test]
+#[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]
+fn a_daily_table_keeps_its_rows_and_accepts_every_insert_beside_the_last_release_that_maintained_it() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::with(&postgres, DAILY_TABLE);
+    let (role, url) = outbox.role(&postgres);
+    let add = |outbox: &ShortPayloadOutbox, payload: u32, offset: &str| {
+        outbox.sql.execute(&format!(
+            "insert into outbox_messages (aggregate_type, aggregate_id, event_type, payload, created_at) \
+             values ('order', 'k', 'Placed', '{payload}', now() + '{offset}')"
+        ));
+    };
+    let functions = "select count(*) from pg_proc where prosecdef and proname ~ '_days?_'";
+    outbox.use_program(Some(release("fc01f62")));
+    outbox.set("PRUNE_OLDER_THAN", "7d").run(&format!("setup --grants {role}"));
+    assert_eq!(outbox.sql.number(functions), 3);
+    let old = outbox.set("DATABASE_URL", &url).walpost("run").spawn();
+    add(&outbox, 1, "0");
+    outbox.wait_published("1");
+
+    outbox.use_program(None);
+    let end = outbox.sql.value("select ((now() at time zone 'UTC')::date + 8) || 'T00:00:00Z'");
+    let new = outbox.walpost("run").spawn();
+    new.wait_log(&format!("will fail from {end}"), seconds(40));
+    assert!(!new.readyz().0, "a rolling update must halt");
+    wait_for(seconds(40), "the metric of the alert", || {
+        new.metric("walpost_partitions_end_timestamp_seconds", "").is_some_and(f64::is_finite)
+    });
+    outbox.walpost("setup").env("WALPOST_DATABASE_URL", postgres.url(&outbox.name)).succeeds(seconds(60));
+    assert_eq!(outbox.sql.number(functions), 0);
+    new.wait_state("standby", seconds(40));
+    add(&outbox, 2, "30 days");
+    add(&outbox, 3, "-30 days");
+    outbox.wait_published("1 2 3");
+    old.stop();
+    add(&outbox, 4, "-30 days");
+    outbox.wait_published("1 2 3 4");
+    outbox.wait_horizon();
+    new.stop();
+    outbox.run("prune --yes");
+    assert_eq!(outbox.sql.value("select string_agg(payload::text, ' ' order by id) from outbox_messages"), "1 2");
+}
+
 /// No row may be deleted before the recovery is complete.
 #[test]
 #[ignore = "requires the binaries of earlier releases; run with `make upgrade`"]

@@ -31,11 +31,12 @@ fn a_running_relay_follows_the_table_and_publishes_nothing_early_slow() {
 }
 
 #[test]
-fn the_owners_migration_lets_a_relay_release_into_daily_partitions() {
+fn the_owners_migration_lets_a_relay_release_into_a_partitioned_table() {
     let postgres = Postgres::start_major(14);
     let mut outbox = ShortPayloadOutbox::with(&postgres, "create role owner; create role app");
     let (relay, url) = outbox.role(&postgres);
     outbox.sql.execute(&format!("alter database {} owner to owner; set role owner; {DAILY_TABLE}", outbox.name));
+    outbox.sql.execute("create table all_days partition of outbox_messages default");
     outbox.sql.execute("grant usage on sequence outbox_messages_id_seq to app");
     let print = "setup --print --without-slot --install scheduled,payload-limit";
     let script = outbox.set("DATABASE_URL", &url).run(&format!("{print} --grants {relay}")).stdout;

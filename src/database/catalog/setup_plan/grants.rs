@@ -1,7 +1,6 @@
 //! Builds the statements that give a relay's role its privileges.
 
-use super::{CurrentState, DesiredState, ScriptPart, SetupObjectKind, SetupStep, day_routines, ring};
-use crate::database::catalog::RelationKind;
+use super::{CurrentState, DesiredState, ScriptPart, SetupObjectKind, SetupStep, ring};
 use crate::names::{TableName, quote_ident};
 use crate::sql::fill;
 
@@ -32,9 +31,6 @@ pub(super) fn step(wanted: &DesiredState<'_>, present: &CurrentState<'_>, table:
         statements.push(format!("GRANT DELETE ON TABLE {table} TO {role};"));
     }
     pieces.push(piece(statements.join("\n")));
-    if may_have_days(wanted, present) {
-        pieces.push(piece(day_routines::grants(&table, role, wanted.grant_drop)).in_part(ScriptPart::Walpost));
-    }
     if wanted.grant_drop && may_be_ring(wanted, present) {
         let effect = format!(
             "GRANT TRUNCATE TO {role} on the partitions of {table}, and UPDATE on its position, if it is a ring"
@@ -43,14 +39,6 @@ pub(super) fn step(wanted: &DesiredState<'_>, present: &CurrentState<'_>, table:
     }
     title += &format!(" on {table}");
     SetupStep::joined(SetupObjectKind::Grants, title, pieces)
-}
-
-/// Returns whether the table can have daily partitions when the plan runs. Only an earlier release creates such a table.
-fn may_have_days(wanted: &DesiredState<'_>, present: &CurrentState<'_>) -> bool {
-    match present.table {
-        Some(table) => table.kind == RelationKind::Partitioned && !table.is_ring,
-        None => wanted.create_table.is_none(),
-    }
 }
 
 /// Returns whether the table can be a ring when the plan runs.

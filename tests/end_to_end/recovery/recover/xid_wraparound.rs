@@ -67,7 +67,7 @@ fn a_row_from_before_xid_wraparound_counts_as_old() {
     assert_eq!(would("prune --older-than 1d --dry-run --json", "would_delete"), Some(3));
     assert_eq!(would("replay --all --dry-run --json", "would_publish"), Some(3));
     by_day.walpost("prune --older-than 1d --yes").succeeds(seconds(30));
-    assert_eq!(by_day.sql().optional("select to_regclass('outbox_messages_p20260101')"), None);
+    assert_eq!(by_day.sql().number("select count(*) from outbox_messages"), 0);
 
     // A new slot would inherit the horizon of this slot.
     drop_slot(&by_day);
