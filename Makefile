@@ -1,6 +1,6 @@
 # `make demo` and `make test` install their prerequisites on Debian and Ubuntu, and list the missing ones elsewhere.
 .DEFAULT_GOAL := help
-.PHONY: help deps test-deps programs build package check clippy lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-incidents bench-scheduled bench-ring bench-short bench-rows bench-width clean
+.PHONY: help deps test-deps programs build package check clippy lint deny unit tidy short-simulation binary library test test-programs postgres on-servers end-to-end library long patroni packaging examples combinations upgrade old-postgres torture fuzz simulation pictures demo bench bench-incidents bench-scheduled bench-ring bench-rows bench-width clean
 
 # `make test` uses the oldest and the newest version of Postgres, and the first seeds of the simulation.
 quick_majors := 14 19
@@ -226,9 +226,6 @@ bench-scheduled: programs ## the delay and the cost of scheduled events, with a 
 
 bench-ring: programs ## the ring of partitions at a high volume, and its costs; about 35 minutes (only=inserts,cleanup,volume)
 	$(comparison) ring $(if $(only),--only $(only))
-
-bench-short: ## an alias for `make bench form=short`
-	@$(MAKE) --no-print-directory bench form=short
 
 bench-rows: ## the cost of a row in each stage, without servers, compared with the previous commit (base=COMMIT)
 	@scripts/bench-rows $(base)

@@ -136,6 +136,10 @@ impl RecoveryCommand {
             return Ok(());
         }
         if self.kind.is_backfill() {
+            let unmarked_rows = OperatorChoices { all_rows: true, unmarked_only: true, ..OperatorChoices::default() };
+            if let Some(recovery) = Recovery::for_older_rows(&session, outbox, unmarked_rows).await? {
+                return self.recover_gaps(&recovery, "no table has a gap", console).await;
+            }
             self.warn_about_polling_relay(&session, outbox).await;
         }
         drop(session);

@@ -253,6 +253,9 @@ impl Setup<'_> {
             if self.args.accept_gap || self.args.takes_over.is_some() {
                 self.accept_pre_slot_rows(outbox).await?;
             }
+            if self.args.accept_gap {
+                self.leave_older_rows(outbox).await?;
+            }
         }
         self.report_updates(outbox).await
     }

@@ -17,7 +17,7 @@ use crate::postgres::{SqlSession, query};
 use crate::printable;
 use crate::units::{Lsn, counted};
 
-/// The limit of each wait. It exceeds the minute between two checkpoints of an idle relay of release 0.6.0.
+/// The limit of each wait. It exceeds the minute between two checkpoints of an idle relay.
 pub(super) const PATIENCE: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const LOG_AFTER: Duration = Duration::from_secs(5);

@@ -13,6 +13,8 @@ use crate::database::state::table_list;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::predecessor::debezium::take_over;
+use crate::features::recovery::{OperatorChoices, Recovery};
+use crate::parking::gaps;
 
 /// Whether rows may be missing, and what setup does with the slot as a result.
 #[derive(PartialEq)]
@@ -44,6 +46,17 @@ pub(super) fn confirm(console: &mut Console<'_>) -> Fallible {
 }
 
 impl Setup<'_> {
+    /// Lets the tables that wait for a decision about their older rows continue without them.
+    pub(super) async fn leave_older_rows(&mut self, outbox: &Outbox) -> Fallible {
+        let choices = OperatorChoices { skip_earlier: true, ..OperatorChoices::default() };
+        let Some(recovery) = Recovery::for_older_rows(self.client, outbox, choices).await? else { return Ok(()) };
+        let closed = Box::pin(recovery.close_gaps()).await?;
+        for table in &closed.tables {
+            writeln!(self.out, "accepted: {table} continues without its older rows")?;
+        }
+        closed.failure.map_or(Ok(()), Err)
+    }
+
     pub(super) async fn find_gap(&mut self, outbox: &Outbox, database: &mut Inspection) -> Fallible<GapDecision> {
         let client = self.client;
         let slot = &outbox.postgres.slot;
@@ -65,6 +78,7 @@ impl Setup<'_> {
                 if self.args.accept_gap
                     && outbox.existing_tables().len() == outbox.tables().len()
                     && table_list::undecided(client, outbox).await?.is_empty()
+                    && gaps::list(client, slot).await?.is_empty()
                     && self.has_only_streamed_rows(outbox, database).await?
                 {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;

@@ -1,4 +1,4 @@
-//! Runs a recovery inside a relay. This module collects the facts, and `catalog::history::auto_recovery` decides.
+//! Runs a recovery inside a relay. This module collects the facts, and [`super::auto_recovery`] decides.
 //!
 //! The lock is taken only after all conditions have held once, so that a waiting relay never obstructs an operator's
 //! command. The conditions are then checked again under the lock.

@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 use super::obstacles::advice;
 use super::plan::rows_unknown;
 use super::rows::{Occasion, TableRowSelection};
-use super::{RECOVER, Recovery, replication_failed, try_again};
-use crate::config::ParkedLimits;
+use super::{OperatorChoices, RECOVER, Recovery, RecoveryKind, replication_failed, try_again};
+use crate::config::{Outbox, ParkedLimits};
 use crate::database::catalog::{self, InspectedTable, Inspection, columns, slot};
 use crate::database::rows::reader::TableReader;
 use crate::database::rows::selection;
@@ -29,7 +29,7 @@ use crate::parking::gaps::{self, Gap};
 use crate::parking::messages::ParkedStore;
 use crate::parking::messages::recognition::ParkedRows;
 use crate::parking::stranger_tables;
-use crate::postgres::query;
+use crate::postgres::{Client, query};
 use crate::stream::window::receipts::ReceiptPolicy;
 use crate::units::counted;
 
@@ -47,7 +47,22 @@ pub(crate) struct ClosedGaps {
     pub failure: Option<Failure>,
 }
 
-impl Recovery<'_> {
+impl<'a> Recovery<'a> {
+    /// Returns a recovery that applies an operator's decision to the gaps, if one of them belongs to a table that has
+    /// joined the outbox. The same commands then decide about the older rows of a table, however it has joined.
+    pub(crate) async fn for_older_rows(
+        client: &Client,
+        outbox: &'a Outbox,
+        choices: OperatorChoices,
+    ) -> Fallible<Option<Recovery<'a>>> {
+        let gaps = gaps::list(client, &outbox.postgres.slot).await?;
+        let has_joined = |gap: &Gap| !matches!(gap.details.range(), RowRange::All | RowRange::AtRisk(_));
+        if !gaps.iter().any(|gap| has_joined(gap) && !stranger_tables::is_stranger(gap, outbox)) {
+            return Ok(None);
+        }
+        Ok(Some(Recovery::connect(outbox, RecoveryKind::Operator(choices)).await?))
+    }
+
     pub(crate) async fn gaps(&self) -> Fallible<Vec<Gap>> {
         if self.kind.is_backfill() {
             return Ok(Vec::new());
@@ -173,8 +188,8 @@ impl Recovery<'_> {
                 return Err(Failure::new(
                     FailureKind::Decision,
                     "walpost cannot tell whether another relay has published the older rows",
-                    "to publish them, run `walpost recover --all-rows --unmarked-only`; to leave them, run `walpost \
-                     recover --skip-earlier`",
+                    "to publish them, run `walpost backfill --where-unpublished`; to leave them, run `walpost setup \
+                     --accept-gap`. Run either as the relay's role, while the relay keeps running",
                 ));
             }
             if omits_unpublished_rows {

@@ -289,9 +289,14 @@ fn a_relay_whose_settings_omit_a_served_table_does_not_start() {
 }
 
 #[test]
-fn a_table_that_returns_keeps_the_rows_from_its_absence_slow() {
+fn a_table_that_returns_keeps_or_publishes_the_rows_from_its_absence_slow() {
     let postgres = Postgres::start_major(MAJOR);
-    let mut outbox = ShortPayloadOutbox::new(&postgres, UUID);
+    return_after_an_absence(&postgres, "setup --accept-gap", "served skipped", 1);
+    return_after_an_absence(&postgres, "backfill --where-unpublished", "served absent skipped", 0);
+}
+
+fn return_after_an_absence(postgres: &Postgres, decision: &str, published: &str, kept_rows: i64) {
+    let mut outbox = ShortPayloadOutbox::new(postgres, UUID);
     outbox.sql.execute(&format!("{}; {}", create("other"), create("billing")));
     outbox.configure(&format!("{OTHER}{SECTION}")).run("setup");
     outbox.sql.execute(&insert("billing", "served"));
@@ -305,12 +310,12 @@ fn a_table_that_returns_keeps_the_rows_from_its_absence_slow() {
     outbox.wait_horizon();
     relay.stop();
     let relay = outbox.configure(&format!("{OTHER}{SECTION}")).walpost("run").spawn();
-    relay.wait_log("walpost recover --skip-earlier", seconds(30));
+    relay.wait_log(decision, seconds(30));
     assert_eq!(outbox.published(), "served");
-    outbox.run("recover --skip-earlier --yes");
-    outbox.wait_first_arrivals("served skipped");
+    outbox.run(&format!("{decision} --yes"));
+    outbox.wait_first_arrivals(published);
     outbox.wait_horizon();
     relay.stop();
     outbox.run("prune --in-table public.billing --older-than 1d --yes");
-    assert_eq!(outbox.sql.number("select count(*) from billing where payload = 'absent'"), 1);
+    assert_eq!(outbox.sql.number("select count(*) from billing where payload = 'absent'"), kept_rows);
 }

@@ -51,7 +51,7 @@ fn the_rows_of_a_held_table_arrive_after_the_settings_name_it_and_an_operator_de
     outbox.configure("[tables.\"public.other\"]\n").catch_up();
     let relay = outbox.configure("[tables.\"public.other\"]\n[tables.\"public.billing\"]\n").walpost("run").spawn();
     // The table has no creation time, so only the operator knows that the parked rows are all of its rows.
-    let decision = "recover --skip-earlier";
+    let decision = "setup --accept-gap";
     relay.wait_log(decision, seconds(60));
     outbox.run(&format!("{decision} --yes"));
     wait_for(seconds(60), "the parked rows", || outbox.published().ends_with("deleted later"));
