@@ -65,10 +65,9 @@ fn the_later_rows_of_an_added_table_wait_for_a_decision_about_its_history() {
         outbox.run("setup");
         outbox.catch_up();
         outbox.configure("[tables.\"public.billing\"]\n");
-        let mut command = "backfill --where-unpublished";
+        let command = "backfill --where-unpublished";
         if is_added_by_hand {
             outbox.sql.execute("alter publication walpost add table billing");
-            command = "recover --all-rows --unmarked-only";
         }
         let relay = outbox.walpost("run").spawn();
         relay.wait_status(seconds(30), "the command that publishes the history", |status| {
