@@ -78,7 +78,7 @@ impl Setup<'_> {
                 if self.args.accept_gap
                     && outbox.existing_tables().len() == outbox.tables().len()
                     && table_list::undecided(client, outbox).await?.is_empty()
-                    && gaps::list(client, slot).await?.is_empty()
+                    && (!database.schema.is_set_up() || gaps::list(client, slot).await?.is_empty())
                     && self.has_only_streamed_rows(outbox, database).await?
                 {
                     writeln!(self.out, "slot {slot}: there is no gap to accept")?;
