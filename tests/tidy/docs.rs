@@ -36,6 +36,7 @@ const KNOWN: &[&str] = &[
     "mv",
     "mvn",
     "node",
+    "npm",
     "npx",
     "php",
     "phpunit",
