@@ -3,6 +3,7 @@
 # stands for six samples with the value 1.
 rule_files: [walpost.rules.yml]
 evaluation_interval: 1m
+group_eval_order: [walpost-series, walpost-availability, walpost-delivery, walpost-maintenance]
 
 tests:
   - name: a leader and its standby on a busy server swap roles in a rolling restart
@@ -441,7 +442,7 @@ tests:
         eval_time: 50m
         exp_samples: [{labels: '{alertname="WalpostCleanupFailing"}', value: 1}]
 
-  - name: the daily partitions fall below three days after ten minutes, and are created later
+  - name: the partitions fall below three days after ten minutes, and are created later
     interval: 1m
     input_series:
       - *a

@@ -3,7 +3,7 @@
 use super::{Setup, SetupArgs, step_failed_with};
 use crate::config::{Outbox, Preset, Table};
 use crate::database::catalog::setup_plan::{self, SetupObjectKind, SetupStep};
-use crate::database::catalog::{self, TableFacts, columns};
+use crate::database::catalog::{self, TableFacts, columns, scheduled};
 use crate::database::slot_admin::refuse;
 use crate::failure::Fallible;
 use crate::message::outbox::Field;
@@ -13,7 +13,7 @@ use crate::sql::fill;
 /// An optional SQL object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum OptionalObject {
-    /// The function walpost.record(), which inserts a message into the outbox and returns its id
+    /// The function walpost.record(), which inserts a message and returns its id, and walpost.cancel() for a scheduled one
     Record,
     /// The function walpost.emit(), which writes an event directly to the WAL; it requires messages.prefix
     Emit,
@@ -46,9 +46,7 @@ impl OptionalObject {
                 ),
                 "keep inserting rows directly, or write your own function based on sql/120_record.sql",
             ),
-            (OptionalObject::Record, _) => {
-                step("function walpost.record()", fill(include_str!("../../../sql/120_record.sql"), &[outbox]))
-            }
+            (OptionalObject::Record, _) => step("function walpost.record()", record_functions(facts, name)),
             (OptionalObject::Emit, None) => refuse(
                 "walpost.emit() requires the prefix by which the relay recognizes its messages",
                 "set messages.prefix, both for this command and for the relay",
@@ -72,17 +70,39 @@ impl OptionalObject {
                 let words = [outbox, ("payload", &quote_ident(&payload.name)), ("text", measured_as)];
                 let lock = setup_plan::lock_briefly(table, "ACCESS EXCLUSIVE");
                 let sql = lock + &fill(include_str!("../../../sql/121_payload_limit.sql"), &words);
-                step("payload size limit", sql).map(SetupStep::in_transaction)
+                let effect =
+                    format!("ALTER TABLE {table} ADD a CHECK constraint that limits new payloads to 900,000 bytes");
+                step("payload size limit", sql).map(|step| step.in_transaction().announcing(effect))
             }
         }
     }
 }
 
+/// Returns the statements that create `walpost.record()` and `walpost.cancel()` for the table `name`.
+fn record_functions(facts: &TableFacts, name: &TableName) -> String {
+    let mut script =
+        include_str!("../../../sql/120_record.sql").replace("'outbox_messages_scheduled'", "scheduled_text");
+    // The columns of a table that exists only in the script have no types.
+    if facts.column("message_id").is_some_and(|column| !["", "uuid"].contains(&column.type_name.as_str())) {
+        script = script
+            .replace("$1::pg_catalog.uuid", "$1::pg_catalog.text")
+            .replace("waiting.message_id ", "waiting.message_id::text ");
+    }
+    let scheduled = scheduled::name_for(name).to_string();
+    let words = [
+        ("outbox_messages", &*name.to_string()),
+        ("outbox_messages_scheduled", &scheduled),
+        ("scheduled_text", &quote_literal(&scheduled)),
+    ];
+    fill(&script, &words)
+}
+
 impl Setup<'_> {
-    pub(super) async fn install(&mut self, outbox: &Outbox) -> Fallible {
+    /// Returns the quoted name of the table and a step for each of [`SetupArgs::single_step_objects`], if there are any.
+    pub(super) async fn plan_installation(&mut self, outbox: &Outbox) -> Fallible<Option<(String, Vec<SetupStep>)>> {
         let objects = self.args.single_step_objects();
         if objects.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         if outbox.list.is_pattern(0) && objects.iter().any(|object| *object != OptionalObject::Emit) {
             return refuse(
@@ -100,21 +120,12 @@ impl Setup<'_> {
         // If one object cannot be installed, none is.
         let steps: Fallible<Vec<SetupStep>> =
             objects.iter().map(|object| object.step(table, &facts, &table_name)).collect();
-        for (object, step) in objects.iter().zip(steps?) {
-            if self.args.print {
-                writeln!(self.out, "\n-- {}\n{}", step.title, step.script())?;
-                match object {
-                    OptionalObject::Record => writeln!(self.out, "{}", setup_plan::sequence_rights(&name))?,
-                    OptionalObject::Emit => {
-                        writeln!(
-                            self.out,
-                            "-- A relay refuses to stream until a superuser has run sql/124_emit_rights.sql."
-                        )?;
-                    }
-                    OptionalObject::PayloadLimit | OptionalObject::Scheduled => {}
-                }
-                continue;
-            }
+        Ok(Some((name, steps?)))
+    }
+
+    pub(super) async fn install(&mut self, outbox: &Outbox) -> Fallible {
+        let Some((name, steps)) = self.plan_installation(outbox).await? else { return Ok(()) };
+        for (object, step) in self.args.single_step_objects().iter().zip(steps) {
             match self.run_step(&step, None).await {
                 // duplicate_object means that the constraint exists.
                 Err(error) if step_failed_with(&error, "42710") => writeln!(self.out, "{}: exists", step.title)?,
@@ -129,7 +140,7 @@ impl Setup<'_> {
         let client = self.client;
         let out = &mut self.out;
         match object {
-            OptionalObject::Record if client.batch_execute(&setup_plan::sequence_rights(table)).await.is_err() => {
+            OptionalObject::Record if client.batch_execute(&setup_plan::sequence_rights(table).sql).await.is_err() => {
                 writeln!(
                     out,
                     "warning: this role may not grant privileges on the sequences of {table}, on which callers of \
