@@ -14,6 +14,7 @@ pub mod doctor;
 mod find;
 mod hand_back;
 mod import;
+mod init;
 mod man;
 mod parked;
 mod phantoms;
@@ -85,6 +86,7 @@ async fn dispatch(cli: &ParsedArguments, console: &mut Console<'_>) -> Fallible 
         Fallible::Ok(settings)
     };
     match &cli.command {
+        Command::Init(args) => args.run(cli, &settings().await?, &environment, console).await,
         Command::Run(args) => args.run(&settings().await?, events.clone(), console).await,
         Command::Setup(args) => args.run(&settings().await?, console).await,
         Command::Doctor(args) => args.run(&settings().await?, console).await,
@@ -128,7 +130,9 @@ fn configure(cli: &ParsedArguments, environment: &Environment, events: Events) -
         .iter()
         .any(|setting| setting.key == "log.level" && matches!(setting.source, SettingSource::Default));
     match cli.command {
-        Command::Backfill(_) | Command::HandBack(_) | Command::Replay(_) if has_default_level => {
+        Command::Backfill(_) | Command::TakeOver(_) | Command::HandBack(_) | Command::Replay(_)
+            if has_default_level =>
+        {
             log.level = QUIET_LOG.to_owned()
         }
         // The relay's log would hide the progress bars.
@@ -160,8 +164,8 @@ fn has_file(cli: &ParsedArguments) -> bool {
 /// the settings that the relay has stored.
 fn unread_file(cli: &ParsedArguments) -> Option<String> {
     const FILE: &str = "walpost.toml";
-    use Command::{Backfill, Doctor, Run, Setup, Tail};
-    let needs_settings = matches!(cli.command, Run(_) | Setup(_) | Doctor(_) | Tail(_) | Backfill(_));
+    use Command::{Backfill, Doctor, Run, Setup, Tail, TakeOver};
+    let needs_settings = matches!(cli.command, Run(_) | Setup(_) | Doctor(_) | Tail(_) | Backfill(_) | TakeOver(_));
     (needs_settings && !has_file(cli) && Path::new(FILE).is_file())
         .then(|| format!("./{FILE} exists, but is not read; to use it, pass -c {FILE} or set WALPOST_CONFIG"))
 }

@@ -53,6 +53,10 @@ FROM pg_replication_slots s JOIN pg_stat_activity a ON a.pid = s.active_pid,
 WHERE s.slot_name = $1::text
   AND p.pubname = CASE WHEN given.name LIKE '"%' THEN btrim(given.name, '"') ELSE lower(given.name) END
 
+-- name: logical_slots
+-- Lists the permanent logical slots of this database.
+SELECT slot_name::text FROM pg_replication_slots WHERE database = current_database() AND NOT temporary ORDER BY 1
+
 -- name: other_slots
 -- Lists the usable logical slots of this database that belong to no relay, with the one that is furthest behind first.
 SELECT slot_name::text, confirmed_flush_lsn::text

@@ -1,16 +1,17 @@
 -- name: newest_by_id
--- Returns the newest rows by walking an index backwards. The placeholders are row_columns, outbox_messages and row_id.
-SELECT row_columns FROM outbox_messages ORDER BY row_id DESC LIMIT 1000
+-- Returns the newest rows by walking an index backwards. The placeholders are row_columns, outbox_messages, row_id and
+-- row_limit.
+SELECT row_columns FROM outbox_messages ORDER BY row_id DESC LIMIT row_limit
 
 -- name: newest_by_position
 -- Returns rows from the table's last pages, which are the newest unless space was reused. Up to 64 of them can be
--- empty after a bulk insert. The placeholders are row_columns, outbox_messages and outbox_oid.
+-- empty after a bulk insert. The placeholders are row_columns, outbox_messages, outbox_oid and row_limit.
 SELECT row_columns
 FROM (SELECT xmin, ctid, * FROM outbox_messages
       WHERE ctid >= (SELECT format('(%s,0)', greatest(pages - 128, 0))::tid
                      FROM div(pg_relation_size(outbox_oid), current_setting('block_size')::int) pages)
       LIMIT 40000) last_pages
-ORDER BY ctid DESC LIMIT 1000
+ORDER BY ctid DESC LIMIT row_limit
 
 -- name: has_marks
 -- Returns whether any of the newest rows is marked, and a transaction id that precedes all later marks. The
@@ -28,6 +29,12 @@ GROUP BY 1, 2 ORDER BY 3 DESC LIMIT 100000
 SELECT format('id %s at %s', row_id, coalesce(to_char(row_due AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), 'infinity')),
        count(*) OVER ()
 FROM outbox_messages WHERE is_unmarked AND (has_failed) AND is_future ORDER BY row_due LIMIT 20
+
+-- name: failed
+-- Names the first of the failed rows that are due.
+SELECT row_id::text FROM (
+    SELECT row_id FROM outbox_messages WHERE is_unmarked AND (has_failed) AND (is_future) IS NOT TRUE LIMIT 20) failed
+ORDER BY failed.row_id
 
 -- name: may_mark
 -- Returns whether this role may update all of some columns. $1 the table's oid, $2 the columns.

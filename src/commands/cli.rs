@@ -6,8 +6,8 @@ use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::config::ConfigCommand;
 use super::{
-    bench, completions, doctor, find, hand_back, man, parked, phantoms, prune, recover, replay, run, setup, status,
-    tail, take_over, teardown, version,
+    bench, completions, doctor, find, hand_back, init, man, parked, phantoms, prune, recover, replay, run, setup,
+    status, tail, take_over, teardown, version,
 };
 use crate::config::settings::{self, Kind};
 use crate::config::{self, CommandLineSettings, ConfigErrors, Environment, LoadedConfig, RequiredServers, Secret};
@@ -47,6 +47,15 @@ struct TopLevelCommand {
 /// A command with its arguments.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
+    /// Find the outbox, and write the settings and the migration
+    ///
+    /// The command examines Postgres and Kafka, and changes neither. It finds an outbox table with its polling relay or
+    /// its Debezium connector, or else plans a new table. It then writes walpost.toml and walpost.sql to the working
+    /// directory, and names the next command. It overwrites no file, and writes no password.
+    ///
+    /// On a terminal, it asks about what it cannot find out. Otherwise, it lists the open questions with the options that
+    /// answer them, and exits with code 2.
+    Init(init::InitArgs),
     /// Create the publication, the slot and the schema walpost
     ///
     /// The command creates or updates only what is necessary, so it is safe to run repeatedly.
@@ -144,17 +153,24 @@ pub enum Command {
     /// The age is prune.older_than, unless --older-than or --until is given. These two options apply only to
     /// postgres.table, or to the table that --in-table names.
     Prune(prune::PruneArgs),
-    /// Continue from the position of a Debezium connector's slot
+    /// Replace a polling relay or a Debezium connector
     ///
-    /// The command creates the publication and walpost's slot, and waits until the running connector has passed that
-    /// point. It then tells you to stop the connector, and copies the connector's position. No event is lost or
-    /// reordered, and the connector's slot is not changed. If the connector has already stopped or crashed, the command
-    /// publishes the events that are waiting in its slot. If the command is interrupted, run it again.
+    /// For a polling relay, the command compares that relay's records with walpost's, lists the rows that it has failed to
+    /// send, and asks you to stop it. It then creates the slot, and publishes the remaining rows. It exits with code 1 if
+    /// the records differ, and with code 75 if the polling relay is still running. In a script, run the command with
+    /// --dry-run, stop the polling relay, and run it with --yes.
+    ///
+    /// For a connector, the command creates the publication and walpost's slot, and waits until the running connector has
+    /// passed that point. It then tells you to stop the connector, and copies the connector's position. The connector's slot
+    /// is not changed. If the connector has already stopped or crashed, the command publishes the events that are waiting
+    /// in its slot.
+    ///
+    /// No event is lost or reordered. If the command is interrupted, run it again.
     TakeOver(take_over::TakeOverArgs),
     /// Publish the rows that a polling relay left unpublished
     ///
-    /// Run this command after you have stopped the polling relay permanently, and before the first `walpost run`. It
-    /// reads the rows that are not marked as published from the table, and publishes them in approximate commit order,
+    /// This is the last step of `walpost take-over`. Run it after you have stopped the polling relay permanently, and before
+    /// the first `walpost run`. It reads the rows that are not marked as published from the table, and publishes them in approximate commit order,
     /// with the header `origin`. It then lets a new slot continue from exactly the point at which the table was read.
     ///
     /// If walpost has already run, the command works only if no backfill of the table has completed. It keeps the slot,
@@ -224,6 +240,8 @@ impl ParsedArguments {
     pub(super) fn prints_prose(&self) -> bool {
         match &self.command {
             Command::Config(_) | Command::Completions(_) | Command::Man(_) => false,
+            // Its commands name the file that it has written.
+            Command::Init(_) => false,
             Command::Parked(parked::ParkedCommand::Show { .. }) => false,
             Command::Setup(args) => !args.print && !args.print_schema,
             Command::Run(args) => !args.to_stdout,
@@ -280,7 +298,8 @@ impl ParsedArguments {
             | Command::Phantoms(_)
             | Command::Bench(_) => RequiredServers { postgres: true, kafka: true },
             Command::Setup(args) => RequiredServers { postgres: !args.print, kafka: false },
-            Command::Status(_)
+            Command::Init(_)
+            | Command::Status(_)
             | Command::Parked(_)
             | Command::Tail(_)
             | Command::Prune(_)
@@ -300,6 +319,11 @@ impl ParsedArguments {
 
 /// Loads the configuration from the flags, the environment and the configuration file.
 pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedConfig, ConfigErrors> {
+    config::load(&given_settings(cli), environment, cli.required_servers())
+}
+
+/// Returns the settings that the flags give.
+pub(super) fn given_settings(cli: &ParsedArguments) -> CommandLineSettings {
     let mut given = CommandLineSettings { file: cli.settings.config.clone(), ..CommandLineSettings::default() };
     for (key, value) in cli.settings.values.clone() {
         if let Some(flag) = settings::find(key).and_then(|setting| setting.flag) {
@@ -310,7 +334,7 @@ pub fn load(cli: &ParsedArguments, environment: &Environment) -> Result<LoadedCo
         given.settings.push(("preset", "--preset".to_owned(), Secret::new(preset)));
     }
     given.properties = cli.settings.kafka.iter().map(|flag| (flag.name.clone(), flag.value.clone())).collect();
-    config::load(&given, environment, cli.required_servers())
+    given
 }
 
 /// Returns the allowed values of a setting, or nothing if the setting is not a choice.

@@ -25,6 +25,8 @@ pub(super) async fn require_intended(command: &Command, settings: &Settings) -> 
         }
         // These must work without the database, and check for themselves.
         Run(_) | Doctor(_) | Status(_) => return Ok(()),
+        // This command reports the outboxes that it finds.
+        Init(_) => return Ok(()),
         Bench(_) | Top | Demo | Config(_) | Completions(_) | Man(_) | Version(_) => return Ok(()),
     };
     problem(settings, intent).await.map_or(Ok(()), |why| Err(Failure::diagnosed(FailureKind::Configuration, why)))

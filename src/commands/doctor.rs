@@ -10,7 +10,7 @@ use std::io::{IsTerminal as _, Write};
 
 use crate::commands::Console;
 use crate::config::{Outbox, Settings, Table};
-use crate::diagnosis::ErrorChainText as _;
+use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::shards;
 use crate::postgres::Connector;
@@ -35,14 +35,14 @@ mod random_ids;
 mod rights;
 mod ring;
 mod round;
-mod rows;
+pub(super) mod rows;
 mod scope;
 mod scheduled;
 mod server;
 mod slot;
 pub(crate) mod standby;
 mod stored_settings;
-mod switch;
+pub(super) mod switch;
 mod table;
 mod take_over;
 mod report;
@@ -113,6 +113,14 @@ async fn all_shards_and_tables(settings: &Settings) -> ServerCheckResults {
         );
     }
     all.unwrap_or_default()
+}
+
+/// Returns the failed Postgres checks whose names begin with one of `subjects`.
+pub(super) async fn failures(settings: &Settings, subjects: &[&str]) -> Vec<Diagnosis> {
+    let mut checks = all_shards_and_tables(settings).await.checks;
+    checks.retain(|check| check.outcome == CheckSeverity::Fail);
+    checks.retain(|check| subjects.iter().any(|subject| check.name.starts_with(subject)));
+    checks.into_iter().map(|check| Diagnosis::new(check.saw, check.remedy)).collect()
 }
 
 /// What one round of Postgres checks examines.

@@ -1,4 +1,5 @@
-//! `walpost take-over` lets walpost continue from the positions of other relays' slots, such as Debezium's.
+//! `walpost take-over` replaces another relay. [`polling_relay`] does that for a polling relay. This module lets walpost
+//! continue from the positions of other relays' slots, such as Debezium's.
 //!
 //! The command creates the publication and walpost's slot, and waits until the connectors have stopped. Then, for each
 //! table:
@@ -28,6 +29,7 @@ use crate::database::state::{checkpoint, definition, interval, pre_slot_rows, sh
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::predecessor::continuity;
+use crate::features::predecessor::debezium::connector::possible_slots;
 use crate::features::predecessor::debezium::take_over::{self, ReplacedConnector, TakeOver};
 use crate::features::shards::copies;
 use crate::postgres::{Client, ErrorKind, query};
@@ -35,20 +37,23 @@ use crate::shutdown::Shutdown;
 use crate::units::Lsn;
 
 mod connector;
+mod polling_relay;
 mod waiting;
 
 use connector::{ConnectorArgument, OldConnector};
+use polling_relay::PollingRelayArgs;
 use waiting::WaitingEvents;
 
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = "walpost take-over";
+const DEFAULT_SLOT: &str = "debezium";
 
 /// The arguments of `walpost take-over`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct TakeOverArgs {
     /// The replication slot of each connector (its option slot.name); SLOT=TABLE,TABLE also names the outbox tables
-    /// that it publishes
-    #[arg(value_name = "SLOT", default_value = "debezium")]
+    /// that it publishes. The default is the slot debezium, or else the polling relay
+    #[arg(value_name = "SLOT", conflicts_with = "PollingRelayArgs")]
     pub connector_slot: Vec<ConnectorArgument>,
     /// Grant this role the privileges that the relay needs, as `walpost setup --grants` does
     #[arg(long, value_name = "ROLE")]
@@ -56,6 +61,8 @@ pub struct TakeOverArgs {
     /// Give up if the connector has not been stopped within this time
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = crate::config::duration)]
     pub timeout: Duration,
+    #[command(flatten)]
+    polling_relay: PollingRelayArgs,
 }
 
 impl TakeOverArgs {
@@ -65,6 +72,9 @@ impl TakeOverArgs {
         let client = &*session;
         let outbox = &definition::apply(&session, settings).await?;
         copies::require_original(client, outbox).await?;
+        if self.replaces_polling_relay(client, outbox).await? {
+            return self.polling_relay.run(&postgres, &session, settings, self.grants.as_deref(), out).await;
+        }
         let own = &outbox.postgres.slot;
         let database = inspect(client, outbox).await?;
         let mut tables = Vec::new();
@@ -138,6 +148,28 @@ impl TakeOverArgs {
         print_result(client, &tables, &progress, recorded.confirmed_lsn, out).await
     }
 
+    /// Decides which kind of relay is replaced. Fails if the arguments do not say, and the database allows both.
+    async fn replaces_polling_relay(&self, client: &Client, outbox: &Outbox) -> Fallible<bool> {
+        if !self.connector_slot.is_empty() {
+            return Ok(false);
+        }
+        let slots = possible_slots(client, &outbox.postgres.slot).await?;
+        if self.polling_relay.polling || slots.is_empty() {
+            return Ok(true);
+        }
+        if slots.iter().any(|slot| slot == DEFAULT_SLOT) && !self.polling_relay.has_options() {
+            return Ok(false);
+        }
+        refuse(
+            format!("this database has replication slots that may belong to a connector: {}", slots.join(", ")),
+            format!(
+                "to replace a connector, name its slot, as in `walpost take-over {}`; to replace a polling relay, add \
+                 --polling",
+                slots[0]
+            ),
+        )
+    }
+
     /// Checks the slots, the topics and the publications before anything is created.
     async fn check(
         &self,
@@ -149,7 +181,9 @@ impl TakeOverArgs {
     ) -> Fallible<Vec<OldConnector>> {
         let own = &outbox.postgres.slot;
         let mut connectors: Vec<OldConnector> = Vec::new();
-        for argument in &self.connector_slot {
+        let default = [ConnectorArgument { slot: DEFAULT_SLOT.to_owned(), tables: Vec::new() }];
+        let arguments = if self.connector_slot.is_empty() { &default[..] } else { &self.connector_slot };
+        for argument in arguments {
             if connectors.iter().any(|connector| connector.slot == argument.slot) {
                 let reason = format!("slot {} is named twice", argument.slot);
                 return Err(Failure::new(FailureKind::Usage, reason, "list its tables as in SLOT=TABLE,TABLE"));

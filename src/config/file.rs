@@ -40,7 +40,7 @@ pub(super) fn read(path: &Path, named_by: &SettingSource, problems: &mut Vec<Pro
     }
 }
 
-fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSettings> {
+pub(super) fn parse(text: &str, path: &Path, problems: &mut Vec<Problem>) -> Option<FileSettings> {
     let problem =
         |line, text| Problem { source: Some(SettingSource::File { path: path.to_owned(), line }), key: None, text };
     let (table, errors) = DeTable::parse_recoverable(text);

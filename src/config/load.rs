@@ -29,6 +29,8 @@ pub struct CommandLineSettings {
     /// The name and the value of each `-X name=value`.
     pub properties: Vec<(String, Secret)>,
     pub file: Option<PathBuf>,
+    /// The contents of `file`, if it has not been written yet.
+    pub unwritten: Option<String>,
 }
 
 /// The servers that must be configured for a command.
@@ -101,7 +103,10 @@ fn gather(
         None => environment::file_variable(environment, problems)
             .map(|path| (path, SettingSource::Variable(environment::FILE_VARIABLE.to_owned()))),
     };
-    let from_file = path.as_ref().map(|(path, named_by)| file::read(path, named_by, problems));
+    let from_file = path.as_ref().map(|(path, named_by)| match &given.unwritten {
+        Some(text) => file::parse(text, path, problems),
+        None => file::read(path, named_by, problems),
+    });
     let file_is_known = !matches!(from_file, Some(None));
     let file::FileSettings { mut entries, tables } = from_file.flatten().unwrap_or_default();
     entries.extend(environment::read(environment, problems));

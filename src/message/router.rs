@@ -18,7 +18,7 @@ use crate::pgoutput::{Relation, Row, oid};
 mod fuzz_tests;
 mod binding;
 mod connect;
-mod event_time;
+pub(crate) mod event_time;
 mod headers;
 pub(crate) mod intern;
 mod entries;

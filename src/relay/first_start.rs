@@ -9,6 +9,7 @@ use crate::database::state::other_outboxes::OtherOutboxes;
 use crate::database::state::{pre_slot_rows, table_list};
 use crate::diagnosis::Diagnosis;
 use crate::features::predecessor::continuity::{self, TopicContents};
+use crate::features::predecessor::poller::{MarkProbe, TAKE_OVER};
 use crate::features::recovery::pre_slot_rows::{COUNTED_MAX, PreSlotRows};
 use crate::features::recovery::{new_tables, pre_slot_rows as search};
 use crate::postgres::{Client, QueryError, query};
@@ -44,7 +45,11 @@ pub(crate) async fn judge(client: &Client, outbox: &Outbox, slots: &[UnstartedSl
     };
     let others = OtherOutboxes::read(client, outbox).await?;
     let has_checkpoint = slots.iter().all(|slot| slot.checkpoint.is_some());
-    let why = undecided(reason, &found, &others.sharing_a_table(), has_checkpoint);
+    let mut remedy = TAKE_OVER.to_owned();
+    if !has_polling_relay(client, outbox, &found).await {
+        remedy = choices(&found, has_checkpoint);
+    }
+    let why = undecided(reason, remedy, &others.sharing_a_table());
     Ok(Verdict::Undecided(found, why))
 }
 
@@ -82,10 +87,27 @@ pub(crate) fn describe(found: &[PreSlotRows]) -> String {
     format!("the slot does not send {count} of {} from before its creation", table_list::some_of(&names))
 }
 
-fn undecided(mut reason: String, found: &[PreSlotRows], other_slots: &[&str], has_checkpoint: bool) -> Diagnosis {
+/// Returns whether the marks show a polling relay that `walpost take-over` can replace.
+async fn has_polling_relay(client: &Client, outbox: &Outbox, found: &[PreSlotRows]) -> bool {
+    if outbox.messages.prefix.is_some() || !found.iter().all(PreSlotRows::has_mark) {
+        return false;
+    }
+    for rows in found {
+        if let Some(mut probe) = MarkProbe::of(&rows.inspected.table, &rows.inspected.facts)
+            && probe.look(client).await == Some(true)
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns the remedy if it is unknown whether another relay exists.
+fn choices(found: &[PreSlotRows], has_checkpoint: bool) -> String {
     let setup = if has_checkpoint { "" } else { "`walpost setup` and " };
     let mut remedy = format!(
-        "to publish them, stop any other relay of these rows, and run {setup}`walpost backfill --where-unpublished`"
+        "if another relay publishes the table, replace it with `walpost take-over`. If none does, publish the rows with \
+         {setup}`walpost backfill --where-unpublished`"
     );
     if found.iter().any(needs_permission) {
         remedy += " after `walpost run` has asked for this decision";
@@ -93,8 +115,10 @@ fn undecided(mut reason: String, found: &[PreSlotRows], other_slots: &[&str], ha
     if found.iter().any(|rows| !rows.has_mark()) {
         remedy += " (without a column that marks the published rows, it sends all of them)";
     }
-    remedy += "; to start without them, run `walpost setup --accept-gap`; to continue where a connector such as \
-               Debezium stops, run `walpost take-over`";
+    remedy + ", or start without them after `walpost setup --accept-gap`"
+}
+
+fn undecided(mut reason: String, mut remedy: String, other_slots: &[&str]) -> Diagnosis {
     for slot in other_slots {
         reason += &format!(". The table is also served by slot {slot} of this database");
     }

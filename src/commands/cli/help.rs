@@ -7,16 +7,20 @@ use clap::{Arg, ArgAction, Command};
 
 /// The groups of commands on the main page, in the order of `docs/commands.md`.
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Setting up", &["setup", "doctor", "config", "teardown"]),
-    ("Running the relay", &["run"]),
+    ("Getting started", &["init", "take-over", "run"]),
+    ("Setting up by hand", &["setup", "doctor", "config", "teardown"]),
     ("Inspecting", &["status", "top", "find", "tail", "phantoms", "bench"]),
     ("Repairing and cleaning up", &["recover", "parked", "replay", "prune"]),
-    ("Migrating", &["take-over", "backfill", "hand-back"]),
+    ("Migrating", &["backfill", "hand-back"]),
     ("Other commands", &["demo", "completions", "man", "version"]),
 ];
 
 /// The examples in the help of the commands, without the name of the program.
-pub(super) const EXAMPLES: [&str; 27] = [
+pub(super) const EXAMPLES: [&str; 31] = [
+    "init",
+    "init --table outbox --set columns.time_zone=UTC",
+    "take-over -c walpost.toml",
+    "take-over -c walpost.toml --yes",
     "setup --create-table --grants relay",
     "setup --print --without-slot",
     "doctor --config /etc/walpost/walpost.toml",
@@ -67,6 +71,7 @@ Run `walpost COMMAND --help` for the options of a command.
 
 Examples:
   walpost demo
+  walpost init --database-url postgres://walpost@localhost/app --brokers localhost:9092
   walpost run --setup --database-url postgres://walpost@localhost/app --brokers localhost:9092
   walpost setup --print --without-slot > migration.sql
   walpost doctor --config /etc/walpost.toml

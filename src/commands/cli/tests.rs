@@ -183,9 +183,9 @@ fn the_main_help_lists_every_command_once_under_its_task() {
             // clap does not wrap these lines.
             assert!(lines[0].len() <= 80, "{}", lines[0]);
         }
-        let migrating = commands.split("\n\n").find_map(|group| group.strip_prefix("Migrating:\n")).unwrap();
-        let names = Vec::from_iter(migrating.lines().filter_map(|line| line.split_whitespace().next()));
-        assert_eq!(names, ["take-over", "backfill", "hand-back"]);
+        let first = commands.split("\n\n").find_map(|group| group.strip_prefix("Getting started:\n")).unwrap();
+        let names = Vec::from_iter(first.lines().filter_map(|line| line.split_whitespace().next()));
+        assert_eq!(names, ["init", "take-over", "run"]);
     }
 }
 

@@ -12,7 +12,7 @@ use super::switch::progress::PollerProgress;
 use crate::config::{OnPoison, Settings, Table};
 use crate::connect;
 use crate::database::catalog::{TableFacts, columns};
-use crate::database::rows::newest_rows;
+use crate::database::rows::newest_rows::{self, Wanted};
 use crate::database::rows::table_router::TableRouter;
 use crate::database::state::topics::{self, UsedTopics};
 use crate::database::state::{checkpoint, definition, shard_layout};
@@ -31,7 +31,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ROWS: &str = "table.rows";
 
 /// The newest rows of one table.
-pub(super) struct TableSample {
+pub(crate) struct TableSample {
     pub table: Table,
     pub facts: TableFacts,
     pub mapping: Mapping,
@@ -45,8 +45,9 @@ pub(super) struct TableSample {
 }
 
 /// A row, and what walpost would make of it.
-pub(super) struct SampledRow {
+pub(crate) struct SampledRow {
     pub row: Row,
+    /// Whether the old relay has sent the row, which its mark usually shows.
     pub is_marked: bool,
     /// It is `None` if the row's fields cannot be read.
     pub message: Option<OutboxMessage>,
@@ -72,7 +73,8 @@ pub(super) async fn read(settings: &Settings) -> Vec<TableSample> {
     samples
 }
 
-async fn is_before_switch(session: &SqlSession, settings: &Settings) -> bool {
+/// Returns whether no relay has streamed from the outbox.
+pub(crate) async fn is_before_switch(session: &SqlSession, settings: &Settings) -> bool {
     let outbox_name = settings.postgres.outbox_name();
     let layout = shard_layout::read(session, outbox_name).await.unwrap_or_default();
     let shard = layout.in_state(shard_layout::ShardState::Open).next();
@@ -82,7 +84,8 @@ async fn is_before_switch(session: &SqlSession, settings: &Settings) -> bool {
     }
 }
 
-async fn read_table(
+/// Returns `None` if the table cannot be read or mapped.
+pub(crate) async fn read_table(
     connector: &Connector,
     session: &SqlSession,
     mut table: Table,
@@ -95,28 +98,11 @@ async fn read_table(
         table.own.columns.published_at.clone_from(mark);
     }
     let mapping = columns::mapping(&table, &facts).ok()?;
-    let relation = Arc::new(facts.relation());
-    let mut router = TableRouter::new(&table, &relation, mapping.clone()).ok()?;
-    let mark =
-        mapping.mark().and_then(|mark| Some((mark, facts.columns.iter().position(|it| it.name == mark.column)?)));
-    let rows = timeout(READ_TIMEOUT, newest_rows::read(connector, &table, &facts, &mapping, relation)).await;
-    let sampled = |row: Row| {
-        let message = mapping.message(&row).ok();
-        let record = router.record(&row, TableReadingCommand::Backfill);
-        let is_marked = mark.is_some_and(|(mark, index)| row.text(index).is_some_and(|text| mark.is_set(&text)));
-        SampledRow { row, is_marked, message, record }
-    };
-    let rows = rows.ok()?.ok()?.into_iter().map(sampled).collect();
     let ineligible = if is_before_switch { IneligibleRows::count(session, &table, &facts).await } else { None };
-    Some(TableSample {
-        table,
-        facts,
-        mapping,
-        rows,
-        is_before_switch,
-        progress,
-        ineligible: ineligible.unwrap_or_default(),
-    })
+    let ineligible = ineligible.unwrap_or_default();
+    let mut sample = TableSample { table, facts, mapping, rows: Vec::new(), is_before_switch, progress, ineligible };
+    sample.rows = sample.read_rows(connector, Wanted::All).await?;
+    Some(sample)
 }
 
 /// Returns the topics to which the rows go.
@@ -131,6 +117,23 @@ pub(super) async fn noted_topics(settings: &Settings) -> UsedTopics {
 }
 
 impl TableSample {
+    /// Reads the table's newest rows again.
+    pub(super) async fn read_rows(&self, connector: &Connector, wanted: Wanted) -> Option<Vec<SampledRow>> {
+        let TableSample { table, facts, mapping, .. } = self;
+        let relation = Arc::new(facts.relation());
+        let mut router = TableRouter::new(table, &relation, mapping.clone()).ok()?;
+        let mark =
+            mapping.mark().and_then(|mark| Some((mark, facts.columns.iter().position(|it| it.name == mark.column)?)));
+        let rows = timeout(READ_TIMEOUT, newest_rows::read(connector, table, facts, mapping, relation, wanted)).await;
+        let sampled = |row: Row| {
+            let message = mapping.message(&row).ok();
+            let record = router.record(&row, TableReadingCommand::Backfill);
+            let is_marked = mark.is_some_and(|(mark, index)| row.text(index).is_some_and(|text| mark.is_set(&text)));
+            SampledRow { row, is_marked, message, record }
+        };
+        Some(rows.ok()?.ok()?.into_iter().map(sampled).collect())
+    }
+
     pub(super) fn checks(&self) -> Vec<CheckResult> {
         let unsendable = self.unsendable();
         let why = match self.table.on_poison {
@@ -155,7 +158,7 @@ impl TableSample {
 
     /// Describes the rows that cannot be sent, by their reason. After the switch, the relay has dealt with a few such
     /// rows, so only a reason that applies to most rows is reported.
-    pub(super) fn unsendable(&self) -> Vec<Diagnosis> {
+    pub(crate) fn unsendable(&self) -> Vec<Diagnosis> {
         let mut by_reason = BTreeMap::new();
         for poison in self.rows.iter().filter_map(|row| row.record.as_ref().err()) {
             by_reason.entry(poison.reason).or_insert((poison, 0)).1 += 1;

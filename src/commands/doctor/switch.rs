@@ -7,25 +7,36 @@ use serde_json::{Value, json};
 
 use super::CheckResult;
 use super::rows::{self, TableSample};
+use crate::commands::tail::records::difference;
 use crate::config::{AfterPublish, Settings, is_per_table, settings};
 use crate::diagnosis::Diagnosis;
+use crate::features::predecessor::poller::matching::ExpectedRecord;
 use crate::names::quote_ident;
 use crate::units::counted;
 
+mod cloudevents;
 mod inference;
 mod old_records;
 pub(super) mod progress;
+pub(crate) mod sent_rows;
 
 pub(super) const NAME: &str = "switch";
 
 /// What the comparison with the polling relay has found.
 #[derive(Debug, Default)]
-struct Findings {
+pub(crate) struct Findings {
+    /// The number of rows whose record was found.
+    pub compared: usize,
+    /// The number of those records that walpost would write too, by the rules of `walpost tail --compare`.
+    pub same: usize,
+    pub first_difference: Option<String>,
     /// The differences that `settings` remove.
-    corrected: Vec<String>,
-    settings: BTreeMap<&'static str, Value>,
+    pub corrected: Vec<String>,
+    pub settings: BTreeMap<&'static str, Value>,
     /// The differences that need a decision.
-    open: Vec<Diagnosis>,
+    pub open: Vec<Diagnosis>,
+    /// The drawbacks of `settings`.
+    pub drawbacks: Vec<Diagnosis>,
     /// The other checks whose findings are among `open`.
     included_checks: Vec<&'static str>,
 }
@@ -35,6 +46,22 @@ impl Findings {
     fn include(&mut self, check: &'static str, differences: impl IntoIterator<Item = Diagnosis>) {
         self.open.extend(differences);
         self.included_checks.push(check);
+    }
+
+    fn count(&mut self, pair: &old_records::Pair<'_>) {
+        self.compared += 1;
+        // The inference reports another topic.
+        if *pair.ours.topic != pair.theirs.topic {
+            return;
+        }
+        let row =
+            ExpectedRecord { message_id: pair.message.message_id.clone(), record: pair.ours.clone(), seen_at: None };
+        match difference::first(&row, &pair.theirs, pair.partitions) {
+            Some(difference) if !difference.is_spelling() => {
+                self.first_difference.get_or_insert_with(|| difference.to_string());
+            }
+            _ => self.same += 1,
+        }
     }
 
     fn propose(&mut self, key: &'static str, value: impl Into<Value>, difference: String) {
@@ -53,17 +80,30 @@ pub(super) fn verdicts(samples: &[TableSample]) -> Vec<CheckResult> {
         if !has_known_marks {
             verdicts.extend(progress::verdict_without_marks(sample));
         } else if !has_compared || sample.progress.proposed_mark.is_some() {
-            verdicts.extend(compare(sample));
+            verdicts.push(verdict(sample));
             has_compared = true;
         }
     }
     verdicts
 }
 
-fn compare(sample: &TableSample) -> Option<CheckResult> {
+/// Compares the marked rows with the polling relay's records. It blocks while it reads Kafka.
+fn compare(sample: &TableSample) -> Findings {
     let mut findings = Findings::default();
-    let columns: Vec<String> = sample.mapping.mark()?.columns().map(|column| quote_ident(column)).collect();
-    let columns = columns.join(" and ");
+    if let Some(mark) = sample.mapping.mark() {
+        let columns: Vec<String> = mark.columns().map(|column| quote_ident(column)).collect();
+        propose_marks(sample, &columns.join(" and "), &mut findings);
+    }
+    let pairs = old_records::find(sample).unwrap_or_else(|problem| {
+        findings.open.push(problem);
+        Vec::new()
+    });
+    pairs.iter().for_each(|pair| findings.count(pair));
+    inference::compare(sample, &pairs, &mut findings);
+    findings
+}
+
+fn propose_marks(sample: &TableSample, columns: &str, findings: &mut Findings) {
     if let Some(entries) = &sample.progress.proposed_mark {
         let value = if let [only] = entries.as_slice() { json!(only) } else { json!(entries) };
         findings.propose(
@@ -77,21 +117,16 @@ fn compare(sample: &TableSample) -> Option<CheckResult> {
         let difference = format!("it would not set {columns}, which your alert or your cleanup job may read");
         findings.propose("after_publish", "mark", difference);
     }
-    let pairs = old_records::find(sample).unwrap_or_else(|problem| {
-        findings.open.push(problem);
-        Vec::new()
-    });
-    inference::compare(sample, &pairs, &mut findings);
+}
+
+fn verdict(sample: &TableSample) -> CheckResult {
+    let mut findings = compare(sample);
     // Another topic template may make a row sendable.
     if !findings.settings.contains_key("route.topic") {
         findings.include(rows::ROWS, sample.unsendable());
     }
     findings.open.extend(sample.ineligible.failures());
-    Some(result(sample, pairs.len(), findings))
-}
-
-fn result(sample: &TableSample, compared: usize, findings: Findings) -> CheckResult {
-    let Findings { corrected, settings, open, included_checks } = findings;
+    let Findings { compared, corrected, settings, open, drawbacks, included_checks, .. } = findings;
     let table = sample.facts.sql();
     let records = counted(compared as u64, "record");
     if corrected.is_empty() && open.is_empty() {
@@ -102,7 +137,7 @@ fn result(sample: &TableSample, compared: usize, findings: Findings) -> CheckRes
         }
         return CheckResult::ok(NAME, saw);
     }
-    let differences = corrected.iter().cloned().chain(open.iter().map(ToString::to_string));
+    let differences = corrected.iter().cloned().chain(drawbacks.iter().chain(&open).map(ToString::to_string));
     let differences = String::from_iter(differences.map(|difference| format!("\n- {difference}")));
     let saw = format!("walpost would differ from the polling relay of {table} ({records} compared):{differences}");
     let remedy = match settings.is_empty() {
@@ -134,7 +169,8 @@ fn settings_file(settings: &Settings, table: &str, row_filter: &str, proposed: B
     file.to_string().trim_end().to_owned()
 }
 
-fn insert<'a>(table: &mut toml::Table, mut path: impl Iterator<Item = &'a str>, value: &Value) {
+/// Sets the value at the end of a path of keys.
+pub(crate) fn insert<'a>(table: &mut toml::Table, mut path: impl Iterator<Item = &'a str>, value: &Value) {
     let mut table = table;
     let mut name = path.next().unwrap_or_default();
     for next in path {

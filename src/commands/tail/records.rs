@@ -21,7 +21,7 @@ use crate::message::outbox::{EscapedText, QuotedBytes};
 use crate::message::router::Record;
 use crate::units::{counted, human_count};
 
-mod difference;
+pub(crate) mod difference;
 
 use difference::RecordDifference;
 

@@ -36,9 +36,29 @@ pub(crate) async fn question(
     table: &Table,
     facts: &TableFacts,
 ) -> Result<Option<Diagnosis>, QueryError> {
+    let Some((zone, reason)) = suggestion(client, table, facts).await? else {
+        let has_due_column =
+            columns::mapping(table, facts).is_ok_and(|mapping| DueColumnFacts::of(table, facts, &mapping).is_some());
+        return if has_due_column { unknown_to_server(client, table).await } else { Ok(None) };
+    };
+    Ok(Some(Diagnosis::new(
+        reason,
+        format!(
+            "set columns.time_zone = {zone:?} if the application writes the column in that zone, and otherwise name \
+             its zone, {OR_IGNORE}"
+        ),
+    )))
+}
+
+/// If the table needs `columns.time_zone`, returns the most probable zone, and a sentence that explains the question.
+pub(crate) async fn suggestion(
+    client: &Client,
+    table: &Table,
+    facts: &TableFacts,
+) -> Result<Option<(String, String)>, QueryError> {
     let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
     let Some(due) = DueColumnFacts::of(table, facts, &mapping) else { return Ok(None) };
-    let Some(unknown) = due_column::unknown_zone(table, facts) else { return unknown_to_server(client, table).await };
+    let Some(unknown) = due_column::unknown_zone(table, facts) else { return Ok(None) };
     let offset = match suggested_offset(client, facts, &mapping, &due).await {
         // Streaming needs no privilege on the table, and a migration may have locked it.
         Err(error) if error.sqlstate().is_some() => None,
@@ -50,13 +70,7 @@ pub(crate) async fn question(
         Some(zone) => (zone, format!("the newest rows suggest the time of {zone}, unless they are delayed or old")),
         None => (own_zone(database_zone).unwrap_or("UTC"), "the rows that this role can read suggest none".to_owned()),
     };
-    Ok(Some(Diagnosis::new(
-        format!("{}, and {evidence}", unknown.reason),
-        format!(
-            "set columns.time_zone = {zone:?} if the application writes the column in that zone, and otherwise name \
-             its zone, {OR_IGNORE}"
-        ),
-    )))
+    Ok(Some((zone.to_owned(), format!("{}, and {evidence}", unknown.reason))))
 }
 
 /// Asks about the tables that the settings name, while the schema has an earlier format and no stored mapping can be read.

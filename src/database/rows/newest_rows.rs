@@ -15,9 +15,25 @@ use crate::sql::fill;
 
 /// No more rows are read once they have this size.
 const BYTES_MAX: usize = 32 << 20;
+/// The size of a sample, as SQL.
+pub(crate) const SAMPLED_ROWS: &str = "1000";
+/// The number of rows among which marked ones are sought, as SQL.
+const SEARCHED_ROWS: &str = "100000";
+
+/// Which of the newest rows are read.
+#[derive(Clone, Copy)]
+pub(crate) enum Wanted {
+    All,
+    /// The marked rows, even if many unmarked ones follow them.
+    Marked,
+}
 
 /// Returns a query for the `columns` of up to a thousand of the newest rows.
 pub(crate) fn query(table: &TableFacts, mapping: &Mapping, columns: &str) -> String {
+    query_up_to(table, mapping, columns, SAMPLED_ROWS)
+}
+
+fn query_up_to(table: &TableFacts, mapping: &Mapping, columns: &str, limit: &str) -> String {
     let first_key = table.columns.iter().position(|column| column.key);
     let id = integer_id(table, mapping).filter(|_| mapping.column(Field::Id) == first_key);
     let statement = match id {
@@ -28,7 +44,13 @@ pub(crate) fn query(table: &TableFacts, mapping: &Mapping, columns: &str) -> Str
     let id = id.unwrap_or_default();
     fill(
         statement,
-        &[("row_columns", columns), ("outbox_messages", &table.sql()), ("row_id", &id), ("outbox_oid", &oid)],
+        &[
+            ("row_columns", columns),
+            ("outbox_messages", &table.sql()),
+            ("row_id", &id),
+            ("outbox_oid", &oid),
+            ("row_limit", limit),
+        ],
     )
 }
 
@@ -39,12 +61,18 @@ pub(crate) async fn read(
     facts: &TableFacts,
     mapping: &Mapping,
     relation: Arc<Relation>,
+    wanted: Wanted,
 ) -> Result<Vec<Row>, ConnectError> {
     let columns = Vec::from_iter(relation.columns.iter().map(|column| quote_ident(&column.name))).join(", ");
     let filter = if table.own.row_filter.is_empty() { "true" } else { &table.own.row_filter };
-    let newest = query(facts, mapping, &columns);
-    let select = format!("SELECT * FROM ({newest}) {} WHERE ({filter})", quote_ident(&facts.name));
-    let mut reader = TableReader::connect(connector, "walpost doctor").await?;
+    let (limit, is_wanted) = match (wanted, mapping.mark()) {
+        (Wanted::Marked, Some(mark)) => (SEARCHED_ROWS, format!("{} IS NOT NULL", mark.value)),
+        _ => (SAMPLED_ROWS, "true".to_owned()),
+    };
+    let newest = query_up_to(facts, mapping, &columns, limit);
+    let name = quote_ident(&facts.name);
+    let select = format!("SELECT * FROM ({newest}) {name} WHERE ({filter}) AND {is_wanted} LIMIT {SAMPLED_ROWS}");
+    let mut reader = TableReader::connect_for_sql(connector, "walpost doctor").await?;
     reader.begin().await?;
     reader.limit_lock_waits().await?;
     reader.open(&select, relation).await?;

@@ -72,7 +72,18 @@ impl TableReader {
     /// Connects. If the server's platform supports the check, the server process exits within seconds of a disconnect,
     /// even while it waits for other transactions.
     pub async fn connect(connector: &Connector, application_name: &str) -> Result<TableReader, ConnectError> {
-        let mut connection = Connection::connect(connector, application_name).await?;
+        TableReader::over(Connection::connect(connector, application_name).await?).await
+    }
+
+    /// Connects without the `REPLICATION` attribute. Such a reader cannot create a slot.
+    pub(crate) async fn connect_for_sql(
+        connector: &Connector,
+        application_name: &str,
+    ) -> Result<TableReader, ConnectError> {
+        TableReader::over(Connection::connect_for_sql(connector, application_name).await?).await
+    }
+
+    async fn over(mut connection: Connection) -> Result<TableReader, ConnectError> {
         let _ = connection.simple_query("SET client_connection_check_interval = '2s'").await;
         // Only a query starts the timer for that check, not a replication command. The timer then keeps running.
         let rows = connection.simple_query("SELECT pg_backend_pid()").await?;

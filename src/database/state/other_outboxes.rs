@@ -62,6 +62,11 @@ impl OtherOutboxes {
         Ok(OtherOutboxes { outbox, tables, others, has_own_checkpoint: !own.is_empty() })
     }
 
+    /// Returns the slots of all other outboxes.
+    pub(crate) fn slots(&self) -> Vec<&str> {
+        self.others.iter().map(|other| other.name.as_str()).collect()
+    }
+
     /// Returns the slots of the outboxes that serve one of the tables.
     pub(crate) fn sharing_a_table(&self) -> Vec<&str> {
         self.others.iter().filter(|other| other.shared_table.is_some()).map(|other| other.name.as_str()).collect()
@@ -80,7 +85,7 @@ impl OtherOutboxes {
         };
         let mut slots = self.sharing_a_table();
         if may_mean_any {
-            slots = self.others.iter().map(|other| other.name.as_str()).collect();
+            slots = self.slots();
         }
         let Some(first) = slots.first() else { return Ok(None) };
         let default = &self.outbox.postgres.slot;

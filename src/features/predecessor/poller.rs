@@ -24,6 +24,10 @@ pub mod marks;
 pub(crate) mod matching;
 pub(crate) mod polled_rows;
 
+/// The remedy for a switch from a polling relay that has not been completed.
+pub(crate) const TAKE_OVER: &str =
+    "run `walpost take-over`, which replaces the polling relay and publishes the rows that it has left";
+
 const PATIENTLY: &str = "SET LOCAL statement_timeout = '10s'";
 const QUICKLY: &str = "SET LOCAL statement_timeout = '2s'; SET LOCAL lock_timeout = '200ms'";
 
@@ -49,7 +53,7 @@ pub(crate) async fn skipped_backfill(
                      walpost would publish them again",
                     inspected.facts.sql()
                 ),
-                "stop the polling relay, and run `walpost backfill --where-unpublished`, even if no unmarked row is left",
+                TAKE_OVER,
             ));
         }
     }
@@ -95,6 +99,7 @@ async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint
 #[derive(Clone, Debug)]
 pub(crate) struct MarkProbe {
     table: String,
+    columns: String,
     newest_rows: String,
     /// The next look ignores the marks of transactions before this one.
     since: Option<u64>,
@@ -105,8 +110,9 @@ impl MarkProbe {
     pub(crate) fn of(table: &Table, facts: &TableFacts) -> Option<MarkProbe> {
         let mapping = columns::mapping(table, facts).ok()?;
         let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
-        let newest_rows = newest_rows::query(facts, &mapping, &format!("xmin, {} IS NOT NULL AS marked", mark.value));
-        Some(MarkProbe { table: facts.sql(), newest_rows, since: None })
+        let columns = format!("xmin, {} IS NOT NULL AS marked", mark.value);
+        let newest_rows = newest_rows::query(facts, &mapping, &columns);
+        Some(MarkProbe { table: facts.sql(), columns, newest_rows, since: None })
     }
 
     /// Returns whether a row was marked since the previous look, or at any time if this is the first.
@@ -118,6 +124,12 @@ impl MarkProbe {
             query::read(client, &self.table).one_with(QUICKLY, &statement, &[]).await.ok()?;
         self.since = next.parse().ok();
         Some(has_marks)
+    }
+
+    /// Extends the later looks to the whole table, in which a lagging relay marks older rows. A look at a very large table
+    /// then has no result.
+    pub(crate) fn widen(&mut self) {
+        self.newest_rows = format!("SELECT {} FROM {}", self.columns, self.table);
     }
 
     /// Makes the next look ignore all marks that exist now. This does not read the table.
@@ -203,6 +215,8 @@ impl RetryColumns {
 pub(crate) struct IneligibleRows {
     /// The rows that wait for another attempt, or that the relay has given up on.
     failed: u64,
+    /// The ids of the first few failed rows that are due.
+    failed_ids: Vec<String>,
     /// The first few of the failed rows that are not due yet, each with its time, and the number of all such rows.
     backed_off: Vec<(String, i64)>,
     /// The columns that show these failures.
@@ -244,12 +258,14 @@ impl IneligibleRows {
         let groups: Vec<(bool, Option<String>, i64)> =
             query::read(client, &table_name).all_with(PATIENTLY, &statement, &[]).await.ok()?;
         let mut ineligible = IneligibleRows { failure_columns, ..IneligibleRows::default() };
+        let id = [Field::Id, Field::MessageId].into_iter().find_map(|field| mapping.column_name(field));
+        let id = id.map_or("ctid".to_owned(), |column| quote_ident(column));
+        let mut is_future = "false".to_owned();
         if let Some(rule) = DueRule::of(table, facts, &mapping)
             && due_column::unknown_zone(table, facts).is_none()
         {
-            let id = [Field::Id, Field::MessageId].into_iter().find_map(|field| mapping.column_name(field));
-            let id = id.map_or("ctid".to_owned(), |column| quote_ident(column));
-            let more = [("row_id", &*id), ("row_due", rule.due()), ("is_future", &rule.is_future())];
+            is_future = rule.is_future();
+            let more = [("row_id", &*id), ("row_due", rule.due()), ("is_future", &is_future)];
             let statement = fill(statement!(polling_relay, backed_off), &[&words[..], &more].concat());
             ineligible.backed_off = query::read(client, &table_name).all_with(PATIENTLY, &statement, &[]).await.ok()?;
         }
@@ -262,6 +278,11 @@ impl IneligibleRows {
                 *ineligible.statuses.entry(status).or_default() += rows;
             }
         }
+        if ineligible.failed > 0 {
+            let more = [("row_id", &*id), ("is_future", &is_future)];
+            let statement = fill(statement!(polling_relay, failed), &[&words[..], &more].concat());
+            ineligible.failed_ids = query::read(client, &table_name).all_with(PATIENTLY, &statement, &[]).await.ok()?;
+        }
         Some(ineligible)
     }
 
@@ -269,28 +290,41 @@ impl IneligibleRows {
     pub(crate) fn failures(&self) -> Vec<Diagnosis> {
         const STATUSES_SHOWN: usize = 5;
         let remedy = "mark or delete the rows that must not be sent";
-        let mut kinds = Vec::new();
+        let mut reasons = Vec::new();
         let columns = self.failure_columns.join(" or ");
         let backed_off = self.backed_off.first().map_or(0, |(_, count)| count.unsigned_abs());
         if self.failed > backed_off {
-            let rows = counted(self.failed - backed_off, "row");
-            kinds.push(format!("according to {columns}, the polling relay has given up on or failed to send {rows}"));
+            let due = self.failed - backed_off;
+            let ids = self.failed_ids.iter().map(|id| format!("id {id}"));
+            reasons.push(format!(
+                "according to {columns}, the polling relay has given up on or failed to send {}, which walpost publishes \
+                 at the switch: {}",
+                counted(due, "row"),
+                first_of(ids, due)
+            ));
         }
         let unusual = self.statuses.iter().filter(|(status, _)| !WAITING.contains(&&*status.to_lowercase()));
-        kinds.extend(unusual.take(STATUSES_SHOWN).map(|(status, rows)| {
-            format!("the status is {} for {}", QuotedBytes(status.as_bytes()), counted(*rows, "unmarked row"))
+        reasons.extend(unusual.take(STATUSES_SHOWN).map(|(status, rows)| {
+            let (status, rows) = (QuotedBytes(status.as_bytes()), counted(*rows, "unmarked row"));
+            format!("the status is {status} for {rows}, which walpost publishes at the switch")
         }));
-        let mut reasons = Vec::from_iter(kinds.into_iter().map(|kind| kind + ", which the backfill publishes at once"));
         if backed_off > 0 {
-            let named = Vec::from_iter(self.backed_off.iter().map(|(row, _)| printable::line(row))).join(", ");
-            let rest = backed_off - self.backed_off.len() as u64;
-            let rest = if rest > 0 { &format!(" and {rest} more") } else { "" };
             reasons.push(format!(
                 "according to {columns}, the polling relay has failed to send and has postponed {}, which walpost \
-                 publishes at the due time, after the backfill: {named}{rest}",
-                counted(backed_off, "row")
+                 publishes at the due time: {}",
+                counted(backed_off, "row"),
+                first_of(self.backed_off.iter().map(|(row, _)| row.clone()), backed_off)
             ));
         }
         reasons.into_iter().map(|reason| Diagnosis::new(reason, remedy)).collect()
+    }
+}
+
+/// Lists the descriptions of some rows, and counts the rest of the `total`.
+fn first_of(rows: impl Iterator<Item = String>, total: u64) -> String {
+    let rows: Vec<String> = rows.map(|row| printable::line(&row).into_owned()).collect();
+    match total.saturating_sub(rows.len() as u64) {
+        0 => rows.join(", "),
+        rest => format!("{} and {rest} more", rows.join(", ")),
     }
 }

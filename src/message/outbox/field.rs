@@ -162,7 +162,9 @@ impl Field {
                 "serializedevent",
             ],
             Field::Headers => &["headers", "metadata", "meta", "eventheaders", "messageheaders", "eventmetadata"],
-            Field::CreatedAt => &["createdat", "created", "createdon", "occurredat", "occurredon", "timestamp"],
+            Field::CreatedAt => {
+                &["createdat", "created", "createdon", "occurredat", "occurredon", "timestamp", "insertedat"]
+            }
             // Inferring a topic column from its name would divert rows from the template's topic.
             Field::Topic => &[],
             Field::AvailableAt | Field::SchemaId => &[],

@@ -47,10 +47,11 @@ impl OwnHeaders {
         let mut content_type = None;
         if headers.cloudevents {
             let wanted = [("ce_specversion", "1.0"), ("ce_source", "/walpost")];
-            let missing = wanted.into_iter().filter(|(name, _)| !table.own.fixed_headers.contains_key(*name));
+            let is_set =
+                |name: &str| table.own.fixed_headers.contains_key(name) || table.own.header_columns.contains_key(name);
+            let missing = wanted.into_iter().filter(|(name, _)| !is_set(name));
             fixed.extend(missing.map(|(name, value)| header(name, value)));
-            content_type =
-                (!table.own.fixed_headers.contains_key(CONTENT_TYPE)).then(|| header(CONTENT_TYPE, "application/json"));
+            content_type = (!is_set(CONTENT_TYPE)).then(|| header(CONTENT_TYPE, "application/json"));
         }
         let reserved = [&id, &event_type, &token, &created_at, &origin].into_iter().flatten().cloned();
         let reserved = reserved.chain(columns.iter().map(|(header, _)| Arc::clone(header)));

@@ -20,12 +20,13 @@ pub(crate) async fn log_in(
     wire: &mut MessageSocket,
     entry: &LoginParameters<'_>,
     application_name: &str,
+    replicates: bool,
 ) -> Result<(), ConnectionFailure> {
     let options = session_options(entry.address);
     let parameters = [
         ("user", entry.address.user.as_str()),
         ("database", entry.address.database.as_str()),
-        ("replication", "database"),
+        ("replication", if replicates { "database" } else { "false" }),
         ("client_encoding", "UTF8"),
         ("application_name", application_name),
         ("options", options.as_str()),

@@ -61,7 +61,15 @@ struct ConnectionErrorContext {
 impl Connection {
     /// Connects with `replication=database`.
     pub async fn connect(connector: &Connector, application_name: &str) -> Result<Connection, ConnectError> {
-        connector.connect(&connector.address()?, &ReplicationLogin { application_name }).await
+        connector.connect(&connector.address()?, &ReplicationLogin { application_name, replicates: true }).await
+    }
+
+    /// Connects to an ordinary backend, which runs only SQL. The role needs no `REPLICATION` attribute.
+    pub(crate) async fn connect_for_sql(
+        connector: &Connector,
+        application_name: &str,
+    ) -> Result<Connection, ConnectError> {
+        connector.connect(&connector.address()?, &ReplicationLogin { application_name, replicates: false }).await
     }
 
     /// Returns the server's system identifier, timeline and WAL position.
@@ -200,6 +208,7 @@ fn identity(rows: Vec<Vec<Option<String>>>) -> Result<SystemIdentity, Connection
 
 struct ReplicationLogin<'a> {
     application_name: &'a str,
+    replicates: bool,
 }
 
 impl SessionHandshake for ReplicationLogin<'_> {
@@ -207,7 +216,7 @@ impl SessionHandshake for ReplicationLogin<'_> {
 
     async fn begin(&self, socket: Socket, entry: &LoginParameters<'_>) -> Result<Connection, ConnectionFailure> {
         let mut wire = MessageSocket { socket, buffer: BytesMut::new(), parameters: HashMap::new(), failure: None };
-        log_in(&mut wire, entry, self.application_name).await?;
+        log_in(&mut wire, entry, self.application_name, self.replicates).await?;
         entry.check_attrs(|name| wire.parameters.get(name).cloned())?;
         let identity = ConnectionErrorContext {
             target: entry.target.clone(),

@@ -112,8 +112,8 @@ fn the_dry_run_of_a_backfill_names_the_rows_in_a_back_off() {
     );
     outbox.run("setup");
     let said = outbox.run("backfill --where-unpublished --dry-run").stderr;
-    assert!(said.contains("send 1 row, which the backfill publishes at once"), "{said}");
-    assert!(said.contains("after the backfill: id 9 at 2999-01-01T00:00:00Z") && !said.contains("id 8"), "{said}");
+    assert!(said.contains("send 1 row, which walpost publishes at the switch: id 7;"), "{said}");
+    assert!(said.contains("at the due time: id 9 at 2999-01-01T00:00:00Z") && !said.contains("id 8"), "{said}");
     outbox.run("backfill --where-unpublished --yes");
     assert_eq!((&*outbox.published(), outbox.sql.number(ENTRIES)), ("failed", 2));
 }

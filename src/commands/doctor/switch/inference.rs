@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::Findings;
 use super::old_records::{Pair, kind};
+use super::{Findings, cloudevents};
 use crate::commands::doctor::rows::TableSample;
-use crate::config::Partitioner;
+use crate::config::{Partitioner, Table};
 use crate::diagnosis::Diagnosis;
-use crate::features::predecessor::poller::matching::STORE_WHOLE_VALUE;
-use crate::message::outbox::{EscapedText, QuotedBytes, last_part};
+use crate::features::predecessor::poller::matching::{STORE_WHOLE_VALUE, is_same_header};
+use crate::message::outbox::{EscapedText, Field, QuotedBytes, last_part};
 use crate::message::router::partition::hash;
 use crate::names::quote_ident;
 use crate::units::counted;
@@ -28,14 +28,17 @@ pub(super) fn compare(sample: &TableSample, pairs: &[Pair<'_>], findings: &mut F
     comparison.key(findings);
     comparison.partition(findings);
     comparison.value(findings);
-    comparison.headers(findings);
+    match cloudevents::propose(&comparison, findings) {
+        Some((table, pairs)) => Comparison { sample, pairs: &pairs }.headers(&table, findings),
+        None => comparison.headers(&sample.table, findings),
+    }
     comparison.unseen_kinds(findings);
 }
 
 /// The pairs of one table. There is at least one.
-struct Comparison<'a> {
-    sample: &'a TableSample,
-    pairs: &'a [Pair<'a>],
+pub(super) struct Comparison<'a> {
+    pub sample: &'a TableSample,
+    pub pairs: &'a [Pair<'a>],
 }
 
 fn is_same_value(one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
@@ -52,13 +55,13 @@ fn shown(bytes: Option<&[u8]>) -> String {
     bytes.map_or("null".to_owned(), |bytes| QuotedBytes(bytes).to_string())
 }
 
-fn header<'a>(pair: &'a Pair<'_>, name: &str) -> Option<&'a [u8]> {
+pub(super) fn header<'a>(pair: &'a Pair<'_>, name: &str) -> Option<&'a [u8]> {
     pair.theirs.headers.iter().find(|(other, _)| other == name)?.1.as_deref()
 }
 
 impl Comparison<'_> {
     /// Returns the first column whose text satisfies `fits` in every pair.
-    fn column(&self, fits: impl Fn(&Pair<'_>, Option<&[u8]>) -> bool) -> Option<&str> {
+    pub(super) fn column(&self, fits: impl Fn(&Pair<'_>, Option<&[u8]>) -> bool) -> Option<&str> {
         let mut columns = self.sample.facts.columns.iter().enumerate();
         let is_it = |index: usize| self.pairs.iter().all(|pair| fits(pair, pair.row.row.text(index).as_deref()));
         columns.find(|(index, _)| is_it(*index)).map(|(_, column)| &*column.name)
@@ -115,9 +118,29 @@ impl Comparison<'_> {
             Some(_) => "make the application write the key into a column, and name it in columns.aggregate_id",
         };
         match self.column(|pair, text| text.is_some() && text == pair.theirs.key.as_deref()) {
-            Some(column) => findings.propose("columns.aggregate_id", column, difference),
+            Some(column) => {
+                findings.propose("columns.aggregate_id", column, difference);
+                findings.drawbacks.extend(self.lost_order(column));
+            }
             None => findings.open.push(Diagnosis::new(difference, remedy)),
         }
+    }
+
+    /// Describes what is given up if the key comes from `column`, and each row has its own value there.
+    fn lost_order(&self, column: &str) -> Option<Diagnosis> {
+        let mapping = &self.sample.mapping;
+        let is_row_id = mapping.column_name(Field::Id).is_some_and(|id| **id == *column);
+        let is_message_id = self.pairs.iter().all(|pair| pair.theirs.key.as_deref() == Some(&pair.message.message_id));
+        if !is_row_id && !is_message_id {
+            return None;
+        }
+        Some(Diagnosis::new(
+            format!(
+                "the polling relay uses each event's own id as its key, so columns.aggregate_id = {column:?} gives up the \
+                 order of each aggregate's events"
+            ),
+            "to gain that order, name the aggregate's id there instead, unless a consumer reads the key",
+        ))
     }
 
     fn partition(&self, findings: &mut Findings) {
@@ -164,8 +187,7 @@ impl Comparison<'_> {
         }
     }
 
-    fn headers(&self, findings: &mut Findings) {
-        let table = &self.sample.table;
+    fn headers(&self, table: &Table, findings: &mut Findings) {
         let names =
             BTreeSet::from_iter(self.pairs.iter().flat_map(|pair| &pair.theirs.headers).map(|(name, _)| &**name));
         let mut columns = BTreeMap::from_iter(table.own.header_columns.clone());
@@ -175,9 +197,11 @@ impl Comparison<'_> {
             let all = |fits: &dyn Fn(&Pair<'_>, Option<&[u8]>) -> bool| {
                 self.pairs.iter().all(|it| fits(it, header(it, name)))
             };
-            let is_written = |pair: &Pair<'_>, value: Option<&[u8]>| match pair.row.record() {
-                Some(_) => value.is_none() || pair.ours.header(name).map(|it| &**it) == value,
-                None => name == table.headers.id && value == Some(&pair.message.message_id),
+            let is_written = |pair: &Pair<'_>, value: Option<&[u8]>| {
+                if pair.ours.topic.is_empty() {
+                    return name == table.headers.id && value == Some(&pair.message.message_id);
+                }
+                value.is_none() || is_same_header(name, pair.ours.header(name).map(|ours| &**ours), value)
             };
             if all(&is_written) {
                 continue;

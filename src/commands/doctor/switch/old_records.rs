@@ -27,6 +27,7 @@ const FULL: SampleSize = SampleSize {
 const GLANCE: SampleSize = SampleSize { value_bytes: usize::MAX, time: Duration::from_secs(2), ..SampleSize::SMALL };
 
 /// A row, with walpost's record and the polling relay's.
+#[derive(Clone)]
 pub(super) struct Pair<'a> {
     pub row: &'a SampledRow,
     pub message: &'a OutboxMessage,

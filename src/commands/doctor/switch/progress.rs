@@ -18,14 +18,14 @@ const TOPICS_MAX: usize = 3;
 
 /// The traces of a polling relay's progress in one table.
 #[derive(Debug, Default)]
-pub(in crate::commands::doctor) struct PollerProgress {
+pub(crate) struct PollerProgress {
     /// The value that `columns.published_at` should have, if it has another.
     pub proposed_mark: Option<Vec<String>>,
     /// The columns that the polling relay sets, but that the configured mark omits.
     pub(super) omitted_columns: Vec<String>,
     /// See [`PollerMarks::Unclear`].
-    pub(super) doubt: Option<String>,
-    has_deletions: bool,
+    pub doubt: Option<String>,
+    pub has_deletions: bool,
     is_set_up: bool,
 }
 
@@ -70,9 +70,10 @@ pub(super) fn verdict_without_marks(sample: &TableSample) -> Option<CheckResult>
         return None;
     }
     let PollerProgress { doubt, has_deletions, is_set_up, .. } = &sample.progress;
+    let deletes = sample.table.own.after_publish == AfterPublish::Delete;
     let why = if let Some(doubt) = doubt {
         doubt.as_str()
-    } else if *has_deletions && sample.table.own.after_publish == AfterPublish::Delete {
+    } else if *has_deletions && deletes {
         return Some(verdict_on_queue(sample));
     } else if *has_deletions {
         "no recent row is marked as published, and either that relay or a cleanup job deletes rows"
@@ -81,12 +82,18 @@ pub(super) fn verdict_without_marks(sample: &TableSample) -> Option<CheckResult>
     } else {
         return None;
     };
+    if deletes && doubt.is_none() {
+        return Some(verdict_on_queue(sample));
+    }
+    let or_delete = if deletes { "" } else { " If it deletes each sent row, set after_publish = \"delete\"." };
     Some(CheckResult::warn(
         NAME,
         format!("walpost cannot tell how a polling relay of {} tracks its progress, because {why}", sample.facts.sql()),
         "a switch would duplicate or omit events; this does not matter if no polling relay reads the table",
-        "look at the relay's query. If it marks rows, set columns.published_at to that column or condition. If it \
-         deletes each sent row, set after_publish = \"delete\". If it keeps a cursor, see docs/guides/from-polling.md",
+        format!(
+            "look at the relay's query. If it marks rows, set columns.published_at to that column or \
+             condition.{or_delete} If it keeps a cursor, see docs/guides/from-polling.md"
+        ),
     ))
 }
 
@@ -103,8 +110,7 @@ fn verdict_on_queue(sample: &TableSample) -> CheckResult {
         NAME,
         saw,
         "",
-        "after `walpost setup`, compare them with `walpost tail --compare --records`. Then stop the polling relay, and \
-         run `walpost backfill --where-unpublished` before the first `walpost run`",
+        "run `walpost take-over` before the first `walpost run`; it compares the rows that the relay deletes meanwhile",
     )
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::features::predecessor::continuity::compare::is_of_debezium;
-use crate::features::predecessor::poller::matching::ExpectedRecord;
+use crate::features::predecessor::poller::matching::{ExpectedRecord, is_same_header};
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::outbox::{EscapedText, QuotedBytes};
 
@@ -19,7 +19,7 @@ const SAME_JSON: &str = "The values are the same JSON, and differ only in whites
 
 /// One part of a record that differs.
 #[derive(Debug, Serialize)]
-pub(super) struct RecordDifference {
+pub(crate) struct RecordDifference {
     message_id: String,
     topic: String,
     partition: i32,
@@ -55,7 +55,7 @@ impl fmt::Display for RecordDifference {
 }
 
 /// Returns the first difference. It ignores the order of headers, and a key or headers that only walpost writes.
-pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u32) -> Option<RecordDifference> {
+pub(crate) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u32) -> Option<RecordDifference> {
     let ours = &row.record;
     let numbers = |theirs: i64, ours: i64| (theirs != ours).then(|| (theirs.to_string(), ours.to_string()));
     let (mut key, mut partition) = (None, None);
@@ -78,11 +78,13 @@ pub(super) fn first(row: &ExpectedRecord, theirs: &ConsumedRecord, partitions: u
     let spelling = spelling.map(|it| ("value".to_owned(), it, SAME_JSON));
     let header = theirs.headers.iter().filter(|(name, _)| !is_of_debezium(name)).find_map(|(name, value)| {
         let mut same_name = ours.headers.iter().filter(|header| *header.name == **name);
-        let difference =
-            match same_name.clone().find(|header| header.value.as_deref() == value.as_deref()).or(same_name.next()) {
-                Some(own) => bytes(value.as_deref(), own.value.as_deref())?,
-                None => (shown(value.as_deref(), 0), "no such header".to_owned()),
-            };
+        if same_name.clone().any(|own| is_same_header(name, own.value.as_deref(), value.as_deref())) {
+            return None;
+        }
+        let difference = match same_name.next() {
+            Some(own) => bytes(value.as_deref(), own.value.as_deref())?,
+            None => (shown(value.as_deref(), 0), "no such header".to_owned()),
+        };
         Some((
             format!("header {name}"),
             difference,

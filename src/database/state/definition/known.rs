@@ -155,7 +155,12 @@ pub(super) async fn store(
 async fn sample(client: &Client, facts: &TableFacts, names: &[String]) -> Result<Option<Vec<String>>, QueryError> {
     let texts = Vec::from_iter(names.iter().map(|name| format!("left({}::text, 8)", quote_ident(name)))).join(", ");
     let (table_name, oid) = (facts.sql(), format!("{}::oid", facts.oid));
-    let words = [("row_columns", &*format!("ARRAY[{texts}]")), ("outbox_messages", &table_name), ("outbox_oid", &oid)];
+    let words = [
+        ("row_limit", crate::database::rows::newest_rows::SAMPLED_ROWS),
+        ("row_columns", &*format!("ARRAY[{texts}]")),
+        ("outbox_messages", &table_name),
+        ("outbox_oid", &oid),
+    ];
     let newest = fill(statement!(polling_relay, newest_by_position), &words);
     let statement = fill(statement!(known_columns, with_values), &[("newest_rows", &newest)]);
     let params: Params<'_> = &[&facts.schema, &facts.name, &EMPTY_VALUES.as_slice(), &names];

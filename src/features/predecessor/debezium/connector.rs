@@ -4,6 +4,7 @@
 use serde::Deserialize;
 
 use crate::database::catalog::COLUMN_LISTS;
+use crate::database::encoding::Schema;
 use crate::postgres::query::{self, Json};
 use crate::postgres::{Client, QueryError};
 use crate::units::Lsn;
@@ -40,6 +41,16 @@ pub(crate) async fn publications(
 /// Returns the publications that the slot's reader uses. The list is empty if that is not visible.
 pub(crate) async fn publications_in_use(client: &Client, slot: &str) -> Result<Vec<String>, QueryError> {
     query::read(client, "the slot's reader").all(statement!(connector, publications_in_use), &[&slot]).await
+}
+
+/// Returns the names of the logical slots in this database that may belong to a connector, even before walpost is set up.
+pub(crate) async fn possible_slots(client: &Client, own: &str) -> Result<Vec<String>, QueryError> {
+    let mut names: Vec<String> = match Schema::read(client).await? {
+        Schema::Usable => other_slots(client).await?.into_iter().map(|(name, _)| name).collect(),
+        _ => query::read(client, "the replication slots").all(statement!(connector, logical_slots), &[]).await?,
+    };
+    names.retain(|name| name != own);
+    Ok(names)
 }
 
 /// Returns the logical slots of other programs in this database and their positions, in ascending order of position.

@@ -15,6 +15,7 @@ use crate::message::router::{Record, plain_key};
 pub(crate) const UNIQUE_ID_BYTES: usize = 16;
 /// The maximum time by which the old relay's clock may be behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(10);
+pub(crate) const CLOUDEVENTS_TIME: &str = "ce_time";
 pub(crate) const STORE_WHOLE_VALUE: &str = "if the old relay wraps or changes the payload, make the application store \
     the whole value in a column, and name that column in columns.payload";
 
@@ -68,6 +69,18 @@ pub(crate) fn pairs<'a>(rows: &[&ExpectedRecord], records: &'a [ConsumedRecord])
         matcher.take_last(&mut found, |row| MatchKey::Value(values[row].clone()));
     }
     found
+}
+
+/// Returns whether two values of a header are the same. Producers write the time of a CloudEvent with different
+/// precisions and offsets.
+pub(crate) fn is_same_header(name: &str, one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
+    let time = |value: Option<&[u8]>| str::from_utf8(value?).ok()?.parse::<jiff::Timestamp>().ok();
+    if name == CLOUDEVENTS_TIME
+        && let (Some(one), Some(other)) = (time(one), time(other))
+    {
+        return one.duration_since(other).unsigned_abs() < Duration::from_secs(1);
+    }
+    one == other
 }
 
 /// Returns the earliest timestamp that the row's record can have, if that is known.

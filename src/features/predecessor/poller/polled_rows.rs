@@ -15,7 +15,7 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::Fallible;
 use crate::features::evidence::last_row::LastRowWatch;
 use crate::features::predecessor::continuity::may_have_other_records;
-use crate::features::predecessor::poller::can_backfill;
+use crate::features::predecessor::poller::{TAKE_OVER, can_backfill};
 use crate::features::republish::copied_slot::{CopiedSlot, SlotSection, WantedTable};
 use crate::message::identity::{IdentityReader, RowKey};
 use crate::message::router::TableReadingCommand;
@@ -121,7 +121,9 @@ pub(crate) async fn skipped_backfill(
              walpost would publish them again",
             first.source.facts.sql()
         ),
-        "stop the polling relay, and run `walpost backfill --where-unpublished`, even if no row is left. If nothing has \
-         sent the deleted rows, a backfill would lose them, so start once with after_publish = \"keep\" instead",
+        format!(
+            "{TAKE_OVER}. If nothing has sent the deleted rows, that would lose them, so start once with \
+             after_publish = \"keep\" instead"
+        ),
     ))
 }
