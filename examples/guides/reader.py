@@ -167,6 +167,13 @@ def expect(text: str, output: str) -> None:
     assert text in output, f"expected {text!r} in:\n{output}"
 
 
+def expect_shown(page: str, number: int, output: str) -> None:
+    """The output must have each line of a page's text block, apart from its numbers and its alignment."""
+    masked = lambda text: re.sub(r"\d[\d,.]*", "N", " ".join(text.split()))
+    for line in re.findall(r"(?ms)^```text\n(.*?)^```", page)[number].splitlines():
+        expect(masked(line), masked(output))
+
+
 def wait_for(what: str, is_reached: Callable[[], bool]) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while not is_reached():

@@ -7,18 +7,18 @@ The application's own relay runs under a private Supervisor. Besides the servers
 import grp
 import json
 import os
+import pty
 import pwd
 import re
 import shutil
 import socket
 import subprocess
-import tomllib
 from collections import Counter, defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from reader import WAIT_SECONDS, Block, Reader, expect, psql, sections, wait_for
+from reader import WAIT_SECONDS, Block, Reader, expect, expect_shown, psql, sections, wait_for
 
 SUPERVISOR = """
 [supervisord]
@@ -82,6 +82,7 @@ class Team:
     def start_supervisor(self, stack: ExitStack) -> None:
         programs = self.etc / "supervisor/conf.d"
         programs.mkdir(parents=True)
+        (self.etc / "walpost").mkdir()
         relay = f"php {self.reader.directory}/artisan outbox:relay {self.reader.brokers} {self.topic.removesuffix('order')}"
         (programs / "outbox-relay.conf").write_text(f"[program:outbox-relay]\ncommand={relay}\nstopwaitsecs=60\n")
         # The path of a socket is limited to about 100 bytes.
@@ -95,6 +96,29 @@ class Team:
         stack.callback(process.wait, WAIT_SECONDS)
         stack.callback(process.terminate)
 
+    def take_over(self, command: Block, stop: Block) -> str:
+        """Runs the command on a terminal, stops the old relay when it asks for that, and confirms."""
+        keyboard, terminal = pty.openpty()
+        log = self.reader.directory / "take-over.log"
+        with ExitStack() as stack, log.open("w") as output:
+            stack.callback(os.close, keyboard)
+            stack.callback(os.close, terminal)
+            process = subprocess.Popen(
+                command.text.split(), cwd=self.reader.directory, env=self.reader.environment, stdin=terminal, stdout=output
+            )
+            stack.callback(lambda: print(f"$ {command.text}{log.read_text()}"))
+            stack.callback(process.kill)
+            wait_for("the prompt", lambda: "Type yes" in log.read_text() or process.poll() is not None)
+            self.follow([stop])
+            os.write(keyboard, b"yes\n")
+            assert process.wait(WAIT_SECONDS) == 0, "the takeover has failed"
+        return log.read_text()
+
+    def check_relay(self) -> None:
+        self.wait_for_marks()
+        status = self.status()
+        assert (status["state"], status["warnings"]) == ("streaming", []), status
+
     def count(self, condition: str) -> int:
         return int(psql(self.admin_url, f"SELECT count(*) FROM outbox_messages WHERE {condition}"))
 
@@ -105,7 +129,7 @@ class Team:
         wait_for("the marks of earlier rows", lambda: not self.count(f"id <= {last} AND published_at IS NULL"))
 
     def status(self) -> dict:
-        return json.loads(self.follow([Block("sh", "walpost status --json\n")]))
+        return json.loads(self.follow([Block("sh", "walpost status -c walpost.toml --json\n")]))
 
     def check_ledger(self) -> None:
         command = ["kcat", "-C", "-q", "-e", "-J", "-b", self.reader.brokers, "-t", self.topic]
@@ -130,17 +154,6 @@ class Team:
         assert set(writers) == {"old relay", "backfill", "walpost", "replay"}, writers
 
 
-def check_verdict(team: Team, page: Path, output: str, file: Block) -> None:
-    """The page must show the verdict that doctor prints, and save the settings that it proposes."""
-    masked = lambda text: re.sub(r"\d+ records", "N records", " ".join(text.split()))
-    expect(masked(team.localize(page.read_text().split("```text\n")[1].split("```")[0])), masked(output))
-    assert re.findall(r"(?m)^fail +(\S+)", output) == ["publication.exists", "slot.position"], output
-    proposed = output.split("run this command again:\n")[1].split("Begin with the failures above")[0]
-    saved = tomllib.loads(team.localize(file.text))
-    del saved["kafka"]
-    assert tomllib.loads(proposed) == saved, proposed
-
-
 def switch(reader: Reader, root: Path) -> None:
     """The directory of the reader must contain an empty Laravel application."""
     shutil.copytree(Path(__file__).parent / "polling", reader.directory, dirs_exist_ok=True)
@@ -158,17 +171,17 @@ def switch(reader: Reader, root: Path) -> None:
                 team.start(load, "php", "artisan", "orders:change", first)
             team.wait_for_marks()
             team.follow(steps.pop("1. Create the relay's role"))
-            doctor, file = steps.pop("2. Let doctor find the settings")
-            check_verdict(team, page, team.follow([Block("sh", doctor.text.strip() + " || [ $? = 1 ]\n"), file]), file)
-            team.follow(steps.pop("3. Compare with the old relay"))
-            verdict = team.follow([Block("sh", "walpost doctor || [ $? = 1 ]\n")])
-            expect("walpost can replace the polling relay", verdict)
-            assert re.findall(r"(?m)^fail +(\S+)", verdict) in ([], ["table.backlog"]), verdict
-            for title in ["4. Switch to walpost", "Sending an event again"]:
+            shown = team.localize(page.read_text())
+            expect_shown(shown, 0, team.follow(steps.pop("2. Write the settings and the migration")))
+            (take_over,) = steps.pop("3. Compare with the old relay")
+            stop, run = steps.pop("4. Switch to walpost")
+            expect_shown(shown, 1, team.take_over(take_over, stop))
+            with reader.in_background(run):
+                team.check_relay()
+                expect_shown(shown, 2, team.follow(steps.pop("5. Check that nothing is missing")))
+            for title in ["Running walpost under Supervisor", "Sending an event again"]:
                 team.follow(steps.pop(title))
-                team.wait_for_marks()
-                status = team.status()
-                assert (status["state"], status["warnings"]) == ("streaming", []), status
+                team.check_relay()
             team.follow(steps.pop("Going back"))
             team.wait_for_marks()
         wait_for("the last marks", lambda: not team.count("published_at IS NULL"))

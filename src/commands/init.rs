@@ -5,6 +5,7 @@
 //! `Draft` of the settings, and puts what it cannot know to the `Interview`.
 
 use std::io::Write as _;
+use std::path::PathBuf;
 
 use super::cli::ParsedArguments;
 use super::import::ImportArgs;
@@ -12,7 +13,7 @@ use super::setup::{OptionalObject, SetupArgs};
 use super::{Console, doctor};
 use crate::config::{Environment, Settings, Table};
 use crate::connect;
-use crate::database::catalog::{TableFacts, server};
+use crate::database::catalog::{self, TableFacts, server};
 use crate::database::encoding::Schema;
 use crate::database::slot_admin::{refuse, refuse_if};
 use crate::database::state::definition;
@@ -49,10 +50,10 @@ pub struct InitArgs {
     old_relay: Option<OldRelay>,
     /// The configuration file of the Debezium connector that publishes the table (see `walpost config import`)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["old_relay", "create_table", "assignments"])]
-    connector: Option<std::path::PathBuf>,
+    connector: Option<PathBuf>,
     /// The configuration file of the connector's Kafka Connect worker
     #[arg(long, value_name = "FILE", requires = "connector")]
-    worker: Option<std::path::PathBuf>,
+    worker: Option<PathBuf>,
     /// Let the migration create a new outbox table
     #[arg(long, conflicts_with = "old_relay")]
     create_table: bool,
@@ -193,8 +194,9 @@ impl Init<'_, '_> {
             writeln!(out, "wrote {SETTINGS_FILE}, whose comments list the variables to set and the differences")?;
         } else {
             writeln!(out, "wrote {SETTINGS_FILE}, with {}", counted(self.draft.len() as u64, "setting"))?;
-            let omitted = self.draft.omitted.join(", ");
-            writeln!(out, "  the commands below also need these settings, which it omits: {omitted}")?;
+        }
+        if !self.draft.omitted.is_empty() {
+            writeln!(out, "  give these settings to the later commands too: {}", self.draft.omitted.join(", "))?;
         }
         writeln!(out, "wrote {MIGRATION_FILE}, a migration that the table's owner applies in one transaction")?;
         let as_role = role.map_or(String::new(), |role| format!(" as role {}", quote_ident(role)));
@@ -222,7 +224,7 @@ impl Init<'_, '_> {
     async fn check_rows(&mut self, facts: &TableFacts) -> Fallible {
         let table = self.table().await?;
         refuse_if(self.due_time_obstacle(&table, facts).await?)?;
-        self.warnings.extend(crate::database::catalog::columns::warnings(&table, facts));
+        self.warnings.extend(catalog::columns::warnings(&table, facts));
         let sample = self.sample(facts).await?;
         let mut unsendable = sample.unsendable();
         if sample.rows.iter().filter(|row| row.record.is_err()).count() * 2 > sample.rows.len() {

@@ -23,6 +23,8 @@ mod polling_relay;
 mod replaced;
 mod report;
 
+pub(super) use polling_relay::require_no_deletions;
+
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = HoldingCommand::Recover.as_str();
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,6 +6,7 @@ mod existing_topics;
 mod formats;
 mod earlier_release;
 mod existing_slot;
+mod init;
 mod poller_kinds;
 mod polling_relay;
 mod slips;

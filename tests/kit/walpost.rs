@@ -35,6 +35,7 @@ pub struct WalpostCommand {
     arguments: Vec<String>,
     environment: Vec<(String, String)>,
     stderr: Option<PathBuf>,
+    directory: Option<PathBuf>,
 }
 
 /// Builds the command `walpost ARGUMENTS` from space-separated arguments.
@@ -47,6 +48,7 @@ pub fn walpost(arguments: &str) -> WalpostCommand {
         arguments: arguments.split_whitespace().map(str::to_owned).collect(),
         environment: environment.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec(),
         stderr: None,
+        directory: None,
     }
 }
 
@@ -126,6 +128,11 @@ impl WalpostCommand {
         self
     }
 
+    pub fn in_directory(mut self, directory: &Path) -> Self {
+        self.directory = Some(directory.to_owned());
+        self
+    }
+
     pub fn postgres(self, postgres: &Postgres, database: &str) -> Self {
         self.env("WALPOST_DATABASE_URL", postgres.url(database))
     }
@@ -161,7 +168,7 @@ impl WalpostCommand {
 
     fn command(&self) -> Command {
         // These commands read every topic that matches a template.
-        if self.arguments.iter().any(|argument| ["doctor", "find", "phantoms"].contains(&argument.as_str())) {
+        if self.arguments.iter().any(|argument| ["doctor", "find", "phantoms", "init"].contains(&argument.as_str())) {
             super::kafka::leftovers::keep_all_topics();
         }
         let mut command = Command::new(&self.program);
@@ -170,6 +177,9 @@ impl WalpostCommand {
             command.current_dir(self.program.parent().expect("a folder"));
         } else if Producer::of_run() == Producer::Direct {
             command.env(PRODUCER_VARIABLE, Producer::Direct.name());
+        }
+        if let Some(directory) = &self.directory {
+            command.current_dir(directory);
         }
         for name in ["PATH", "HOME", "TMPDIR", "LD_LIBRARY_PATH", "RUST_BACKTRACE"] {
             if let Some(value) = std::env::var_os(name) {

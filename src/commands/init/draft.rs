@@ -60,7 +60,7 @@ pub(super) struct Draft<'a> {
     values: BTreeMap<String, Value>,
     /// The keys whose values the user has chosen. No inference changes them.
     chosen: BTreeSet<String>,
-    /// The given settings that the file will lack.
+    /// The settings that the later commands will find neither in the file nor in the environment.
     pub omitted: Vec<String>,
     /// The translation of a connector, which replaces `values`.
     imported: Option<toml::Table>,
@@ -86,7 +86,7 @@ impl<'a> Draft<'a> {
             if is_written(&setting.key) {
                 draft.values.extend(setting.value.map(|value| (setting.key.clone(), serde_json::json!(value))));
                 draft.chosen.insert(setting.key);
-            } else if !setting.key.starts_with("log.") {
+            } else if matches!(setting.source, SettingSource::Flag(_) | SettingSource::File { .. }) {
                 draft.omitted.push(setting.key);
             }
         }
@@ -165,6 +165,7 @@ impl<'a> Draft<'a> {
             postgres.retain(|key, _| is_written(&format!("postgres.{key}")));
         }
         self.imported = Some(file);
+        self.omitted.extend(self.values.keys().filter(|key| *key != "postgres.table").cloned());
         Ok(text)
     }
 

@@ -214,6 +214,9 @@ impl Init<'_, '_> {
         }
         let sample = self.sample(facts).await?;
         let relay = match (old_relay, sample.mapping.mark()) {
+            (OldRelay::None, _) if sample.rows.is_empty() && self.args.old_relay.is_none() => {
+                "no sign of another relay; if it has one, run this command where that relay has sent rows".to_owned()
+            }
             (OldRelay::None, _) => "no other relay".to_owned(),
             (OldRelay::Marking, Some(mark)) => format!("a polling relay that sets {}", quote_ident(&mark.column)),
             (OldRelay::Deleting, _) => "a polling relay that deletes rows".to_owned(),

@@ -8,7 +8,7 @@ use super::{APPLICATION_NAME, RecoveryCommand};
 use crate::commands::console::warn;
 use crate::config::Outbox;
 use crate::connect;
-use crate::database::catalog::InspectedTable;
+use crate::database::catalog::{InspectedTable, TableFacts};
 use crate::database::state::pre_slot_rows;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::last_row::LastRowWatch;
@@ -76,7 +76,11 @@ impl RecoveryCommand {
                  sent, the backfill publishes them again",
             );
         }
-        if self.dry_run { Ok(()) } else { require_stopped(&session, &queues).await }
+        if self.dry_run {
+            return Ok(());
+        }
+        let queues: Vec<_> = queues.iter().map(|queue| (&queue.facts, queue.row_filter.as_deref())).collect();
+        require_no_deletions(&session, &queues).await
     }
 }
 
@@ -144,14 +148,15 @@ async fn require_sent_slot(
     Ok(())
 }
 
-async fn require_stopped(session: &SqlSession, queues: &[&TableRowSelection]) -> Fallible {
+/// Fails if one of these tables, each with its row filter, gets shorter while it is watched.
+pub(crate) async fn require_no_deletions(session: &SqlSession, queues: &[(&TableFacts, Option<&str>)]) -> Fallible {
     let deadline = Instant::now() + WATCH_FOR;
     let mut lengths = vec![0; queues.len()];
     while Instant::now() < deadline {
-        for (queue, previous) in queues.iter().zip(&mut lengths) {
-            let Some(length) = queue_length(session, &queue.facts, queue.row_filter.as_deref()).await else { continue };
+        for ((facts, row_filter), previous) in queues.iter().zip(&mut lengths) {
+            let Some(length) = queue_length(session, facts, *row_filter).await else { continue };
             if length < *previous {
-                let table = queue.facts.sql();
+                let table = facts.sql();
                 return Err(Failure::new(
                     FailureKind::Temporary,
                     format!("rows of {table} are still being deleted, so both relays would publish the same rows"),

@@ -11,7 +11,7 @@ use crate::commands::doctor;
 use crate::commands::doctor::rows::{self, TableSample};
 use crate::commands::doctor::switch::Findings;
 use crate::commands::doctor::switch::sent_rows::{self, SentRows};
-use crate::commands::recover::BackfillArgs;
+use crate::commands::recover::{BackfillArgs, require_no_deletions};
 use crate::commands::setup::{Setup, SetupArgs};
 use crate::config::{AfterPublish, Outbox, Settings};
 use crate::database::catalog::checkpoint::{HoldingCommand, LastHolderState};
@@ -74,7 +74,7 @@ impl PollingRelayArgs {
         if Schema::read(session).await? == Schema::Missing {
             return refuse(
                 "the schema walpost does not exist",
-                "apply the migration walpost.sql, which `walpost init` writes, or run `walpost setup` as the owner",
+                "apply the migration that the command init has written to walpost.sql, or run `walpost setup` as the owner",
             );
         }
         let outbox = &definition::apply(session, settings).await?;
@@ -99,7 +99,7 @@ impl PollingRelayArgs {
             let prompt = "Stop the polling relay now, and disable whatever restarts it. Type yes when it has stopped: ";
             out.ask(prompt, &["yes", "y"], "confirm that the polling relay has stopped")?;
         }
-        require_no_new_marks(session, outbox).await?;
+        require_stopped(session, outbox).await?;
         if checkpoint.is_none() || grants.is_some() && !was_interrupted {
             let args = SetupArgs { grants: grants.map(str::to_owned), ..SetupArgs::default() };
             Setup { client: session, args: &args, out }.run(settings).await?;
@@ -224,14 +224,18 @@ fn print_lack_of_sent_rows(sample: &TableSample, out: &mut Console<'_>) -> Falli
     Ok(false)
 }
 
-/// Fails if a row is marked from now on. The backfill itself notices a relay that deletes rows.
-async fn require_no_new_marks(session: &SqlSession, outbox: &Outbox) -> Fallible {
+/// Fails if a row is marked from now on, or if a relay that deletes rows is still shortening a table.
+async fn require_stopped(session: &SqlSession, outbox: &Outbox) -> Fallible {
     let mut probes = Vec::new();
     for table in &outbox.sample_tables() {
         let facts = find_table(session, table).await?;
         if let Some(mut probe) = MarkProbe::of(table, &facts) {
             probe.skip_existing(session).await?;
             probes.push((facts.sql(), probe));
+        }
+        if table.own.after_publish == AfterPublish::Delete {
+            let row_filter = Some(table.own.row_filter.as_str()).filter(|filter| !filter.is_empty());
+            require_no_deletions(session, &[(&facts, row_filter)]).await?;
         }
     }
     if !probes.is_empty() {

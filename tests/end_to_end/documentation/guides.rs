@@ -25,6 +25,11 @@ fn the_switch_from_a_polling_relay_and_back_works_as_written_slow() {
 }
 
 #[test]
+fn the_tutorial_for_a_new_service_works_as_written() {
+    follow(&["new_service"]);
+}
+
+#[test]
 #[ignore = "builds an application; run with `make examples`"]
 fn the_laravel_guide_works_as_written() {
     follow(&["laravel"]);

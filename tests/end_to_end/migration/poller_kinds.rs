@@ -25,7 +25,7 @@ fn neither_the_first_run_nor_a_hand_back_repeats_rows_that_the_polling_relay_has
     send_and_delete(&outbox);
     assert!(outbox.refuses(BACKFILL, 2).contains("after_publish = \"delete\""));
     outbox.set("AFTER_PUBLISH", "delete");
-    assert!(outbox.refuses("run --until-caught-up", 78).contains("walpost backfill"));
+    assert!(outbox.refuses("run --until-caught-up", 78).contains("walpost take-over"));
     outbox.add("2");
     let log = outbox.walpost(BACKFILL).with_default_log_level().succeeds(seconds(60)).stderr;
     assert!(!log.contains("publishing from the table") && !log.contains("was created"), "{log}");

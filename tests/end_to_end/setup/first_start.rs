@@ -38,7 +38,7 @@ fn nothing_is_published_until_a_remedy_settles_the_doubtful_rows_slow() {
     let postgres = Postgres::start_major(MAJOR);
     let with_mark = format!("{SERIAL}, published_at timestamptz");
     for (columns, change, remedy, expected) in [
-        (&*with_mark, "set published_at = now()", BACKFILL, "2 3"),
+        (&*with_mark, "set published_at = now()", "take-over --yes --accept-differences", "2 3"),
         (&*with_mark, "set created_at = '2020-01-01'", "setup --accept-gap", "3"),
         (UUID, "set created_at = '2020-01-01'", BACKFILL, "1 2 3"),
     ] {
@@ -50,7 +50,7 @@ fn nothing_is_published_until_a_remedy_settles_the_doubtful_rows_slow() {
         outbox.sql.execute("update outbox_messages set aggregate_id = 'k'");
         outbox.add("3");
         let said = outbox.refuses("run --until-caught-up", 78);
-        assert!(said.contains("`walpost backfill") && said.contains("`walpost setup --accept-gap`"), "{said}");
+        assert!(said.contains(&format!("`walpost {}", remedy.split(" --yes").next().unwrap())), "{said}");
         assert_eq!(outbox.walpost("doctor --json").output(seconds(60)).check("table.backlog").outcome, "fail");
         assert_eq!(outbox.published(), "");
         outbox.run(remedy);

@@ -128,7 +128,7 @@ fn a_condition_as_the_mark_serves_backfill_and_hand_back() {
         let table = CustomOutbox::new(&postgres, definition, "columns.published_at = \"status = 'SENT'\"");
         table.insert("values ('sent', '1', 'SENT'), ('pending', '2', 'NEW')");
         let setup = table.run("setup");
-        assert!(setup.contains("1 unmarked row of") && setup.contains("backfill --where-unpublished"), "{setup}");
+        assert!(setup.contains("1 unmarked row of") && setup.contains("`walpost take-over"), "{setup}");
         if backfill {
             table.run("backfill --where-unpublished --yes");
         }
