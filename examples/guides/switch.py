@@ -61,7 +61,7 @@ class Team:
 
     def localize(self, text: str) -> str:
         user, group = pwd.getpwuid(os.getuid()).pw_name, grp.getgrgid(os.getgid()).gr_name
-        text = re.sub(r"(ROLE |TO |//|--grants )(shop|relay)\b", lambda it: it[1] + self.roles[it[2]], text)
+        text = re.sub(r"(ROLE |as role |TO |//)(shop|relay)\b", lambda it: it[1] + self.roles[it[2]], text)
         text = re.sub(r"postgres://(\S+)@\S+", lambda it: self.admin_url if it[1] == "postgres" else self.url(it[1]), text)
         for old, new in [
             ("kafka.example:9092", self.reader.brokers),
@@ -154,6 +154,12 @@ class Team:
         assert set(writers) == {"old relay", "backfill", "walpost", "replay"}, writers
 
 
+def check_summary(team: Team, output: str) -> None:
+    lines = {line.split()[0]: line.split() for line in output.splitlines() if line.strip()}
+    counts = dict(zip(lines["topic"], lines[team.topic]))
+    assert counts["published"] != "0" and (counts["missing"], counts["duplicates"]) == ("0", "0"), output
+
+
 def switch(reader: Reader, root: Path) -> None:
     """The directory of the reader must contain an empty Laravel application."""
     shutil.copytree(Path(__file__).parent / "polling", reader.directory, dirs_exist_ok=True)
@@ -178,7 +184,7 @@ def switch(reader: Reader, root: Path) -> None:
             expect_shown(shown, 1, team.take_over(take_over, stop))
             with reader.in_background(run):
                 team.check_relay()
-                expect_shown(shown, 2, team.follow(steps.pop("5. Check that nothing is missing")))
+                check_summary(team, team.follow(steps.pop("5. Check that nothing is missing")))
             for title in ["Running walpost under Supervisor", "Sending an event again"]:
                 team.follow(steps.pop(title))
                 team.check_relay()

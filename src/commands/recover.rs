@@ -182,9 +182,8 @@ impl RecoveryCommand {
         };
         if recovery.is_unfinished() {
             let slot = &outbox.postgres.slot;
-            let command = self.kind.holder().as_str();
             tracing::warn!(
-                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which may \
+                "slot {slot} is not ready, and no relay can stream until it is; run this command again, which may \
                  publish duplicates"
             );
         }
