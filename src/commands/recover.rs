@@ -182,8 +182,10 @@ impl RecoveryCommand {
         };
         if recovery.is_unfinished() {
             let slot = &outbox.postgres.slot;
+            // `take-over` also runs a backfill.
+            let command = if self.kind.is_backfill() { "this command" } else { "`walpost recover`" };
             tracing::warn!(
-                "slot {slot} is not ready, and no relay can stream until it is; run this command again, which may \
+                "slot {slot} is not ready, and no relay can stream until it is; run {command} again, which may \
                  publish duplicates"
             );
         }
