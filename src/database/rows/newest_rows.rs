@@ -16,7 +16,7 @@ use crate::sql::fill;
 /// No more rows are read once they have this size.
 const BYTES_MAX: usize = 32 << 20;
 /// The size of a sample, as SQL.
-pub(crate) const SAMPLED_ROWS: &str = "1000";
+const SAMPLED_ROWS: &str = "1000";
 /// The number of rows among which marked ones are sought, as SQL.
 const SEARCHED_ROWS: &str = "100000";
 

@@ -6,7 +6,6 @@ use super::DefinitionWriter;
 use crate::config::{Columns, KnownColumn, KnownColumns, Settings, Table};
 use crate::database::catalog::TableFacts;
 use crate::database::encoding;
-use crate::database::rows::newest_rows::SAMPLED_ROWS;
 use crate::message::outbox::{EMPTY_VALUES, Field, MARK, Mapping, known_sibling};
 use crate::names::quote_ident;
 use crate::postgres::query::{self, Json, Params};
@@ -157,7 +156,7 @@ async fn sample(client: &Client, facts: &TableFacts, names: &[String]) -> Result
     let texts = Vec::from_iter(names.iter().map(|name| format!("left({}::text, 8)", quote_ident(name)))).join(", ");
     let (table_name, oid) = (facts.sql(), format!("{}::oid", facts.oid));
     let words = [
-        ("row_limit", SAMPLED_ROWS),
+        ("row_limit", "1000"),
         ("row_columns", &*format!("ARRAY[{texts}]")),
         ("outbox_messages", &table_name),
         ("outbox_oid", &oid),
