@@ -23,6 +23,8 @@ mod polling_relay;
 mod replaced;
 mod report;
 
+pub(super) use polling_relay::require_no_deletions;
+
 /// The name of this command's connections in `pg_stat_activity`.
 const APPLICATION_NAME: &str = HoldingCommand::Recover.as_str();
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(30);
@@ -184,9 +186,10 @@ impl RecoveryCommand {
         };
         if recovery.is_unfinished() {
             let slot = &outbox.postgres.slot;
-            let command = self.kind.holder().as_str();
+            // `take-over` also runs a backfill.
+            let command = if self.kind.is_backfill() { "this command" } else { "`walpost recover`" };
             tracing::warn!(
-                "slot {slot} is not ready, and no relay can stream until it is; run `{command}` again, which may \
+                "slot {slot} is not ready, and no relay can stream until it is; run {command} again, which may \
                  publish duplicates"
             );
         }
