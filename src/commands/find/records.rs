@@ -7,6 +7,7 @@ use openssl::sha::sha256;
 
 use super::event::{Event, OtherRecord, Place, RecordValue};
 use crate::config::Settings;
+use crate::features::evidence::find::TableRowFacts;
 use crate::kafka::reading::consumer::ConsumedRecord;
 use crate::message::router::{PositionToken, Record, TableReadingCommand, plain_id};
 
@@ -167,6 +168,12 @@ pub(super) fn has_own_headers(record: &ConsumedRecord, settings: &Settings) -> b
     has_provenance && (headers.id.is_empty() || record.header(&headers.id).is_some())
 }
 
+/// Returns whether another relay may have sent the row before walpost began. Such a relay need not write a message id, so
+/// the key and the value identify its record.
+pub(super) fn is_of_earlier_relay(row: &TableRowFacts) -> bool {
+    row.is_marked && (row.is_before_slot || row.is_before_interval)
+}
+
 pub(super) fn is_replay(record: &ConsumedRecord, settings: &Settings) -> bool {
     record.header(&settings.headers.origin) == Some(TableReadingCommand::Replay.as_str())
 }
@@ -263,7 +270,7 @@ impl<'a> Candidate<'a> {
             }
             Some(_) => Likeness::Own,
             None if !is_equal || is_older => Likeness::Unrelated,
-            None if !self.settings.headers.id.is_empty() => {
+            None if !self.settings.headers.id.is_empty() && !event.row.as_ref().is_some_and(is_of_earlier_relay) => {
                 Likeness::Similar("has the row's key and value, but no message id. Another relay may have sent it")
             }
             None if event.places.is_empty() || event.places.contains(&self.place) => Likeness::Own,

@@ -131,7 +131,13 @@ impl RecoveryCommand {
         let slot = &settings.postgres.slot;
         let relay = &settings.name;
         if let Some(NewEpochValues { confirmed_lsn, .. }) = new_epoch {
-            let outcome = if plan.drains_slot() { "its own events were published too" } else { "recreated" };
+            let outcome = if plan.drains_slot() {
+                "its own events were published too"
+            } else if self.kind.is_backfill() {
+                "now begins exactly after these rows"
+            } else {
+                "recreated"
+            };
             writeln!(out, "slot {slot}: {outcome}; it streams the rows that commit after {confirmed_lsn}")?;
         } else {
             writeln!(out, "slot {slot}: unchanged")?;

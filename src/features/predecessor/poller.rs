@@ -289,7 +289,8 @@ impl IneligibleRows {
     /// Describes the rows that the polling relay has failed to send or may have set aside.
     pub(crate) fn failures(&self) -> Vec<Diagnosis> {
         const STATUSES_SHOWN: usize = 5;
-        let remedy = "mark or delete the rows that must not be sent";
+        let remedy =
+            "mark or delete the rows that must not be sent, or that must not follow newer events of their keys";
         let mut reasons = Vec::new();
         let columns = self.failure_columns.join(" or ");
         let backed_off = self.backed_off.first().map_or(0, |(_, count)| count.unsigned_abs());

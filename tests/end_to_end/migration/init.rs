@@ -62,6 +62,24 @@ fn a_polling_relay_is_replaced_by_a_role_that_owns_nothing_slow() {
 }
 
 #[test]
+fn find_recognizes_the_records_of_a_polling_relay_that_writes_no_message_id() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
+    outbox.add("1 1 2 3");
+    let sent = "select current_database(), aggregate_id, payload from outbox_messages where payload <> '3' order by id";
+    poll(&outbox, sent, &[]);
+    outbox.sql.execute("update outbox_messages set published_at = now()");
+    outbox.add("4");
+    outbox.run("setup");
+    outbox.run("take-over --yes");
+    let summary = outbox.walpost("find --key k --summary --json").succeeds(seconds(60)).json();
+    let counts = ["events", "published", "before_slot", "duplicates"].map(|name| summary["total"][name].as_u64());
+    assert_eq!(counts, [5, 4, 1, 0].map(Some), "the marked row 3 has no record: {summary}");
+    let fate = |id: &str| outbox.walpost("find --json --id").arg(id).succeeds(seconds(60)).json()["fate"].clone();
+    assert_eq!([fate("3"), fate("4")], ["published", "before_slot"]);
+}
+
+#[test]
 fn cloudevents_are_recognized_and_a_key_without_an_order_is_pointed_out() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::with(

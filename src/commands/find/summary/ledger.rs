@@ -1,5 +1,5 @@
 //! Keeps what a summary must know about each event until its topic has been read. That is 56 bytes, whatever the size of
-//! the event. This module performs no I/O apart from showing its progress.
+//! the event, and 24 more for a row of an earlier relay. This module performs no I/O apart from showing its progress.
 
 use std::collections::{BTreeMap, HashSet};
 use std::num::NonZeroI64;
@@ -38,6 +38,7 @@ pub(super) struct TopicLedger {
     /// The events whose fate no record can change.
     settled: TopicCounts,
     rows: Vec<RowEntry>,
+    earlier_rows: Vec<EarlierRow>,
     deleted: Vec<DeletedEvent>,
 }
 
@@ -63,6 +64,15 @@ pub(super) struct RowEntry {
 }
 
 const _: () = assert!(size_of::<RowEntry>() <= 56);
+
+/// A row that an earlier relay may have sent without a message id.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct EarlierRow {
+    /// The hash of the key and of the value without its formatting.
+    content: u64,
+    has_record: bool,
+    identity: u64,
+}
 
 /// A record without a row.
 pub(super) struct DeletedEvent {
@@ -100,6 +110,13 @@ impl Ledger {
 
     pub(super) fn add_row(&mut self, topic: &str, entry: RowEntry) {
         self.add_to(topic).rows.push(entry);
+    }
+
+    /// Lets a record without a message id count for the row of [`Ledger::add_row`] that has this key and fingerprint.
+    pub(super) fn note_earlier_row(&mut self, topic: &str, key: Option<&[u8]>, fingerprint: Fingerprint) {
+        let Some(ledger) = self.topics.get_mut(topic) else { return };
+        let content = hash((key, fingerprint.value));
+        ledger.earlier_rows.push(EarlierRow { content, has_record: false, identity: fingerprint.identity });
     }
 
     pub(super) fn add_settled(&mut self, topic: Option<&str>, fate: Fate) {
@@ -183,6 +200,21 @@ impl TopicLedger {
     /// This must precede [`TopicLedger::assign`].
     pub(super) fn sort(&mut self) {
         self.rows.sort_unstable_by_key(|row| (row.fingerprint.identity, row.fingerprint.value, row.created_ms));
+        self.earlier_rows.sort_unstable();
+    }
+
+    /// Returns the identity of the row from which an earlier relay has made this record, which has no message id.
+    fn identity_of_earlier_row(&mut self, record: &ConsumedRecord, fingerprint: Fingerprint) -> Option<u64> {
+        if self.earlier_rows.is_empty() {
+            return None;
+        }
+        let value = Fingerprint::of_json(record.value.as_deref()).unwrap_or(fingerprint.value);
+        let equal = equal_range(&mut self.earlier_rows, |row| row.content, hash((record.key.as_deref(), value)));
+        // Equal rows get their records in turn, and the first one gets the duplicates.
+        let next = equal.partition_point(|row| row.has_record) % equal.len().max(1);
+        let row = equal.get_mut(next)?;
+        row.has_record = true;
+        Some(row.identity)
     }
 
     pub(super) fn lacks_confirmed_record(&self) -> bool {
@@ -198,7 +230,9 @@ impl TopicLedger {
         fingerprint: Fingerprint,
         arrival_ms: Option<i64>,
     ) -> bool {
-        let namesakes = equal_range(&mut self.rows, |row| row.fingerprint.identity, fingerprint.identity);
+        let earlier_row = if id.is_none() { self.identity_of_earlier_row(record, fingerprint) } else { None };
+        let identity = earlier_row.unwrap_or(fingerprint.identity);
+        let namesakes = equal_range(&mut self.rows, |row| row.fingerprint.identity, identity);
         if namesakes.is_empty() {
             return false;
         }
@@ -253,7 +287,7 @@ impl TopicLedger {
 }
 
 /// Returns the part of a sorted slice in which `key` has this value.
-fn equal_range(rows: &mut [RowEntry], key: impl Fn(&RowEntry) -> u64, value: u64) -> &mut [RowEntry] {
+fn equal_range<T>(rows: &mut [T], key: impl Fn(&T) -> u64, value: u64) -> &mut [T] {
     let start = rows.partition_point(|row| key(row) < value);
     let rest = &mut rows[start..];
     // There is usually one such row, and this spares it a second search of the whole slice.

@@ -4,7 +4,7 @@ use super::ledger::{self, EVENTS_MAX, Ledger, RowEntry};
 use crate::commands::find::FindArgs;
 use crate::commands::find::database::{Findings, Wanted};
 use crate::commands::find::event::Fate;
-use crate::commands::find::records::Fingerprint;
+use crate::commands::find::records::{Fingerprint, is_of_earlier_relay};
 use crate::commands::find::tables::TableSelection;
 use crate::config::Outbox;
 use crate::database::rows::table_router::TableRouter;
@@ -45,9 +45,13 @@ impl Findings {
                 return ledger.add_settled(event.topic.as_deref(), event.fate(&self.relay).0);
             };
             let may_be_of_other_relay = facts.is_before_slot || facts.is_before_interval;
+            let is_earlier = is_of_earlier_relay(facts);
             let id = event.message_id.as_deref().unwrap_or_default();
             let fingerprint = Fingerprint::of_row(&record, id, may_be_of_other_relay, selection.table);
             ledger.add_row(&record.topic, RowEntry::new(event, fingerprint, &self.relay, has_send_times));
+            if is_earlier {
+                ledger.note_earlier_row(&record.topic, record.key.as_deref(), fingerprint);
+            }
         });
         reading.await?;
         if ledger.len() > EVENTS_MAX {
