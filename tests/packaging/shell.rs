@@ -6,16 +6,18 @@ use super::{is_installed, output, said, walpost};
 
 #[test]
 fn bash_completes_commands_and_flags() {
-    let script = said(walpost().args(["completions", "bash"]));
+    // The script is longer than an argument may be.
+    let script = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&script, said(walpost().args(["completions", "bash"]))).expect("a writable file");
     let complete = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
         let (last, before) = (words.len() - 1, words[words.len().saturating_sub(2)]);
         let ask = format!(
-            "{script}\nCOMP_WORDS=({line})\nCOMP_CWORD={last}\n_walpost walpost '{}' '{before}'\n\
+            "source \"$0\"\nCOMP_WORDS=({line})\nCOMP_CWORD={last}\n_walpost walpost '{}' '{before}'\n\
              echo \"${{COMPREPLY[*]}}\"",
             words[last]
         );
-        said(Command::new("bash").args(["--norc", "-c", &ask])).trim().to_owned()
+        said(Command::new("bash").args(["--norc", "-c", &ask]).arg(script.path())).trim().to_owned()
     };
     assert_eq!(complete("walpost pa"), "parked");
     assert_eq!(complete("walpost parked re"), "retry");

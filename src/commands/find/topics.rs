@@ -25,6 +25,8 @@ use crate::status::metrics::OTHER;
 
 /// A row that the relay may not have reached is sought among only this many recent records of other partitions.
 const RECENT_RECORDS: u64 = 1_000;
+/// Up to this many keys of a topic are always sought one at a time, each in its own partitions.
+const SINGLE_KEYS_MAX: usize = 10;
 
 pub(super) fn search(settings: &Settings, args: &FindArgs, found: &mut Findings, kafka: &TopicSearch) {
     let reader = &RecordReader::new(kafka, args.max_records);
@@ -216,11 +218,29 @@ impl Search<'_> {
         groups
     }
 
+    /// Combines the groups of a topic that has more keys than partitions, because each group would read its partition
+    /// again. A combined group has no hash.
+    fn combined(&self, groups: BTreeMap<(String, u32), Vec<usize>>) -> BTreeMap<(String, Option<u32>), Vec<usize>> {
+        let mut keys = BTreeMap::<String, usize>::new();
+        for (topic, _) in groups.keys() {
+            *keys.entry(topic.clone()).or_default() += 1;
+        }
+        keys.retain(|topic, keys| {
+            *keys > SINGLE_KEYS_MAX && self.kafka.partitions(topic).is_ok_and(|count| *keys > count as usize)
+        });
+        let mut combined = BTreeMap::<_, Vec<usize>>::new();
+        for ((topic, hash), indexes) in groups {
+            let hash = if keys.contains_key(&topic) { None } else { Some(hash) };
+            combined.entry((topic, hash)).or_default().extend(indexes);
+        }
+        combined
+    }
+
     /// Looks for the records of the rows that have none yet, either where they should be or `anywhere`.
     fn find_rows(&mut self, anywhere: bool) {
         // The newest rows come first, because the search for them passes the records of many older ones.
-        let mut groups = Vec::from_iter(self.open_rows(anywhere));
-        groups.sort_by_key(|(_, indexes)| Reverse(indexes.last().copied()));
+        let mut groups = Vec::from_iter(self.combined(self.open_rows(anywhere)));
+        groups.sort_by_key(|(_, indexes)| Reverse(indexes.iter().max().copied()));
         for ((topic, hash), mut indexes) in groups {
             indexes.retain(|index| self.found.events[*index].places.is_empty());
             let mut events = indexes.iter().map(|index| &self.found.events[*index]);
@@ -228,9 +248,14 @@ impl Search<'_> {
             let is_recent_only = anywhere && !events.any(Event::is_confirmed);
             let since = if anywhere { 0 } else { since };
             let result = self.kafka.partitions(&topic).and_then(|count| {
-                // A key's partition under each number of partitions that the topic may have had.
-                let all = || Vec::from_iter(BTreeSet::from_iter((1..=count).map(|count| (hash % count).cast_signed())));
-                let partitions = if anywhere { all() } else { self.key_partitions(&topic, hash, count) };
+                let partitions = match hash {
+                    None => (0..count.cast_signed()).collect(),
+                    // A key's partition under each number of partitions that the topic may have had.
+                    Some(hash) if anywhere => {
+                        Vec::from_iter(BTreeSet::from_iter((1..=count).map(|count| (hash % count).cast_signed())))
+                    }
+                    Some(hash) => self.key_partitions(&topic, hash, count),
+                };
                 let range = SearchRange {
                     topic: &topic,
                     partitions,

@@ -202,6 +202,23 @@ fn only_a_rows_own_record_counts_and_only_a_complete_search_denies_it() {
 }
 
 #[test]
+fn a_topic_is_not_read_again_for_each_of_many_keys() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "");
+    outbox.run("setup");
+    let relay = outbox.walpost("run").spawn();
+    relay.wait_streaming();
+    outbox
+        .sql
+        .execute("insert into outbox_messages (aggregate_id, payload) select n, n from generate_series(1, 100) n");
+    relay.wait_published(100, seconds(60));
+    outbox.sql.execute("update outbox_messages set aggregate_id = 'other' || id, created_at = now()");
+    outbox.wait_horizon();
+    relay.stop();
+    assert_eq!(fates(&outbox, "--id 1..100 --max-records 500"), ["missing"; 100].join(" "));
+}
+
+#[test]
 fn the_record_of_another_outbox_is_not_published() {
     let postgres = Postgres::start_major(MAJOR);
     let [mut own, mut other] = [(); 2].map(|()| ShortPayloadOutbox::new(&postgres, ""));
