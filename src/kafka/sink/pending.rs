@@ -132,6 +132,11 @@ impl PendingRecords {
     }
 
     /// Whether every record is settled.
+    /// Returns the number of records from the oldest unsettled one on.
+    pub(crate) fn span(&self) -> usize {
+        self.entries.len()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

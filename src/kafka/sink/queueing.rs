@@ -16,6 +16,8 @@ const PERIOD: Duration = Duration::from_millis(50);
 const WAITING_RECORDS_MIN: f64 = 0.2;
 /// This many consecutive samples must show queueing, so that a single burst does not count.
 const QUEUEING_SAMPLES: u32 = 3;
+/// The queue must also affect this many records, because the first few requests to a cold broker are always slow.
+const QUEUED_RECORDS_MIN: usize = 30;
 /// Acknowledgements of one partition that are further apart belong to different responses.
 const ONE_RESPONSE_WITHIN: Duration = Duration::from_micros(500);
 /// From this mean wait, queueing delays events noticeably. An interruption that is shorter than the gap does not count.
@@ -30,6 +32,8 @@ pub(super) struct QueueWatch {
     sample: Option<Sample>,
     /// The number of consecutive samples that have shown queueing.
     queueing_samples: u32,
+    /// The number of records in those samples.
+    queued_records: usize,
     /// The first and the latest time of a period in which the wait was noticeable.
     noticeable: Option<(Instant, Instant)>,
 }
@@ -69,7 +73,12 @@ impl QueueWatch {
         let next = Sample { start: now, records: 0, waited: Duration::ZERO };
         let Some(Sample { start, records, waited }) = self.sample.replace(next) else { return };
         let shows_queueing = waited.div_duration_f64(now - start) >= WAITING_RECORDS_MIN;
-        self.queueing_samples = if shows_queueing { self.queueing_samples.saturating_add(1) } else { 0 };
+        if shows_queueing {
+            self.queueing_samples = self.queueing_samples.saturating_add(1);
+            self.queued_records = self.queued_records.saturating_add(records as usize);
+        } else {
+            (self.queueing_samples, self.queued_records) = (0, 0);
+        }
         if waited / records >= NOTICEABLE_WAIT {
             let ongoing = self.noticeable.filter(|(_, latest)| now < *latest + NOTICEABLE_GAP);
             self.noticeable = Some((ongoing.map_or(now, |(first, _)| first), now));
@@ -77,8 +86,9 @@ impl QueueWatch {
     }
 
     /// Whether records keep queueing, so that the direct producer would deliver them sooner.
-    pub(super) fn is_queueing(&self) -> bool {
-        self.queueing_samples >= QUEUEING_SAMPLES
+    pub(super) fn is_queueing(&self, unsettled_records: usize) -> bool {
+        let affected_records = self.queued_records.saturating_add(unsettled_records);
+        self.queueing_samples >= QUEUEING_SAMPLES && affected_records >= QUEUED_RECORDS_MIN
     }
 
     /// Whether queueing has delayed events noticeably for `duration`, and still does.
@@ -102,7 +112,7 @@ mod tests {
             for partition in 0..partitions {
                 at = at.max(ready_at) + Duration::from_millis(response_ms);
                 watch.on_delivery((TopicIndex(0), partition), Some(1), ready_at, at);
-                if watch.is_queueing() {
+                if watch.is_queueing(QUEUED_RECORDS_MIN) {
                     return Some((at - start).as_millis());
                 }
             }
@@ -115,6 +125,17 @@ mod tests {
         assert_eq!(queues_after(10, 1, 3), None);
         assert_eq!(queues_after(1_000, 1, 400), None);
         assert_eq!(queues_after(5_000, 10, 3), None);
+    }
+
+    #[test]
+    fn a_few_records_on_a_cold_broker_are_not_queueing() {
+        let (start, mut watch) = (Instant::now(), QueueWatch::default());
+        for partition in 0..10 {
+            let at = start + Duration::from_millis(200) * (partition + 1);
+            watch.on_delivery((TopicIndex(0), partition), Some(1), start, at);
+        }
+        assert!(!watch.is_queueing(0));
+        assert!(watch.is_queueing(100));
     }
 
     #[test]

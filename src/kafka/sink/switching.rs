@@ -59,7 +59,8 @@ impl KafkaSink {
             let oldest = self.pending.in_flight().next().map_or(now, |(_, oldest)| oldest.sent_at);
             self.producers.choice.on_delivered_until(oldest);
         }
-        let needs_direct = self.producers.queueing.is_queueing() || self.producers.has_successor();
+        let is_queueing = self.producers.queueing.is_queueing(self.pending.span());
+        let needs_direct = is_queueing || self.producers.has_successor();
         #[cfg(feature = "simulation")]
         let needs_direct = self.follow_script(now).unwrap_or(needs_direct);
         if needs_direct && self.producers.choice.may_switch(now) && !self.has_silent_broker(now) {
