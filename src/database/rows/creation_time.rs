@@ -37,11 +37,16 @@ fn application_zone(mapping: &Mapping) -> Option<String> {
     mapping.time_zone().map(|zone| quote_literal(&format!(":{zone}")))
 }
 
-/// Converts a time with each zone in which the creation time may have been written, and returns the list of the results.
-fn in_each_zone(time: &str, mapping: &Mapping) -> String {
+/// Returns SQL expressions for the zones in which the creation time may have been written.
+fn possible_zones(mapping: &Mapping) -> Vec<String> {
     let mut zones = vec!["'UTC'".to_owned(), DEFAULT_ZONE.to_owned()];
     zones.extend(application_zone(mapping));
-    Vec::from_iter(zones.iter().map(|zone| format!("({time}) AT TIME ZONE {zone}"))).join(", ")
+    zones
+}
+
+/// Converts a time with each of these zones, and returns the list of the results.
+fn in_each_zone(time: &str, mapping: &Mapping) -> String {
+    Vec::from_iter(possible_zones(mapping).iter().map(|zone| format!("({time}) AT TIME ZONE {zone}"))).join(", ")
 }
 
 /// Explains why the column of the creation time cannot be used, if it has the wrong type.
@@ -89,6 +94,25 @@ pub(crate) fn is_before(table: &TableFacts, mapping: &Mapping, bound: &str, read
 /// The counterpart of [`is_before`], which includes `bound`.
 pub(crate) fn is_since(table: &TableFacts, mapping: &Mapping, bound: &str, readings: Readings) -> Option<String> {
     compare(table, mapping, ">=", bound, if readings == Readings::Both { "greatest" } else { "least" })
+}
+
+/// Returns a condition that a single reading of a time without a zone lies between both bounds. Each bound alone may be
+/// met by another reading, which would also select the hours between the zones.
+pub(crate) fn is_between_in_one_zone(
+    table: &TableFacts,
+    mapping: &Mapping,
+    since: &str,
+    until: &str,
+) -> Option<String> {
+    without_zone(table, mapping)?;
+    let time = mapping.found(Field::CreatedAt)?.first_value_sql("timestamp")?;
+    let length = format!("({until} - {since})");
+    let in_zone = |zone: &String| {
+        let (start, end) = (format!("({since} AT TIME ZONE {zone})"), format!("({until} AT TIME ZONE {zone})"));
+        // The zone's offset can differ at the two bounds, and either one may apply to a row.
+        format!("{time} >= least({start}, {end} - {length}) AND {time} < greatest({end}, {start} + {length})")
+    };
+    Some(format!("({})", Vec::from_iter(possible_zones(mapping).iter().map(in_zone)).join(" OR ")))
 }
 
 /// Converts the bound rather than the column, so that an index can be used.

@@ -137,7 +137,12 @@ impl RowCriteria {
     ) -> Result<String, CriteriaError> {
         let since = self.since.iter().map(|bound| creation_time::is_since(table, mapping, &bound.sql(), readings));
         let until = self.until.iter().map(|bound| creation_time::is_before(table, mapping, &bound.sql(), readings));
-        let terms: Option<Vec<String>> = since.chain(until).collect();
+        let mut terms: Option<Vec<String>> = since.chain(until).collect();
+        if readings == Readings::Either
+            && let (Some(terms), Some(since), Some(until)) = (&mut terms, &self.since, &self.until)
+        {
+            terms.extend(creation_time::is_between_in_one_zone(table, mapping, &since.sql(), &until.sql()));
+        }
         terms.as_deref().map(all_of).ok_or_else(|| match creation_time::wrong_type(table, mapping) {
             Some(problem) => CriteriaError::NoTime(problem),
             None => CriteriaError::NoColumn { table: table.sql(), field: Field::CreatedAt },
