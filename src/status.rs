@@ -103,6 +103,8 @@ struct MutexGuardedStatus {
     confirmed_at: Option<Instant>,
     warnings: warnings::Warnings,
     silences: Vec<Silence>,
+    /// When a relay last wrote the checkpoint, if this one cannot resume from there.
+    last_served: Option<SystemTime>,
 }
 
 impl Telemetry {
@@ -128,6 +130,7 @@ impl Telemetry {
                 confirmed_at: None,
                 warnings: warnings::Warnings::default(),
                 silences: Vec::new(),
+                last_served: None,
             }),
             traces: OnceLock::new(),
             is_shard: shard.is_some(),
@@ -259,6 +262,16 @@ impl Telemetry {
     /// Returns the time at which the relay began to recover, or the current time if it is not recovering.
     pub fn recovery_began(&self) -> SystemTime {
         SystemTime::now() - self.lock().recovering_since.map(|since| since.elapsed()).unwrap_or_default()
+    }
+
+    /// Reports that the relay cannot resume from a checkpoint of this age. The incident has begun at that time.
+    pub(crate) fn cannot_resume(&self, checkpoint_age: Duration) {
+        self.lock().last_served = SystemTime::now().checked_sub(checkpoint_age);
+    }
+
+    /// Returns that time once for each report.
+    pub(crate) fn take_last_served(&self) -> Option<SystemTime> {
+        self.lock().last_served.take()
     }
 
     /// Reports that Kafka has acknowledged nothing for a while, although records were waiting.

@@ -389,7 +389,11 @@ impl SessionStarter {
             // one.
             let _ = checkpoint::mark_changed(client, &checkpoint.slot_name, &checkpoint.fingerprint, None).await;
         }
-        let from = start_position(&verdict)?;
+        let from = start_position(&verdict);
+        if let (Err(StartBlocked::DecisionRequired(..)), Some(checkpoint)) = (&from, &inspection.checkpoint) {
+            self.telemetry.cannot_resume(Duration::try_from_secs_f64(checkpoint.age_seconds).unwrap_or_default());
+        }
+        let from = from?;
         // This follows the verdict, because a table that has become unusable during the epoch may have caused rows to
         // be omitted.
         let tables = inspection.all_tables(client, outbox).await?.map_err(StartBlocked::Misconfigured)?;

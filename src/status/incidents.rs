@@ -34,6 +34,8 @@ pub(super) struct Look<'a> {
     pub status: &'a Status,
     /// The events that have arrived late since the previous look.
     pub late: Option<LateEvents>,
+    /// When a checkpoint was written from which a relay cannot resume. That can precede the start of the process.
+    pub last_served: Option<SystemTime>,
     pub last_silence: Option<Silence>,
 }
 
@@ -94,7 +96,7 @@ impl IncidentWatch {
         self.close(look)
     }
 
-    fn add(&mut self, &Look { at, status, late, .. }: &Look<'_>) {
+    fn add(&mut self, &Look { at, status, late, last_served, .. }: &Look<'_>) {
         self.recent_delays.retain(|(seen, _)| between(*seen, at) <= LATENCY_PERIOD + LATE_AFTER);
         self.recent_delays.extend(late.map(|late| (at, late.worst_delay)));
         let is_starting = status.state == State::Starting && status.remedy.is_none();
@@ -125,6 +127,7 @@ impl IncidentWatch {
             open.worst_delay = open.worst_delay.max(late.worst_delay);
         }
         if is_blocked {
+            open.began = open.began.min(last_served.unwrap_or(at));
             open.fault.get_or_insert_with(|| status.reason().to_owned());
         } else if is_behind {
             open.slowness.get_or_insert_with(|| status.reason().to_owned());
@@ -181,7 +184,7 @@ impl fmt::Display for IncidentStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} until {}, with ", human_seconds(self.seconds), self.at)?;
         if self.late_events == 0 {
-            write!(f, "no late event")?;
+            write!(f, "no late event from this relay")?;
         } else {
             let (events, worst) = (counted(self.late_events, "late event"), human_seconds(self.worst_delay_seconds));
             write!(f, "{events} and a worst delay of {worst}")?;
@@ -204,7 +207,13 @@ mod tests {
         let line = |&(second, state, count, delay): &(u64, State, u64, u64)| {
             let late = LateEvents { count, worst_delay: Duration::from_secs(delay), first_commit: at(second - delay) };
             let status = &Status { reason: Some(format!("reason {second}")), ..Status::of(state) };
-            let look = Look { at: at(second), status, late: (count > 0).then_some(late), last_silence: None };
+            let look = Look {
+                at: at(second),
+                status,
+                late: (count > 0).then_some(late),
+                last_served: None,
+                last_silence: None,
+            };
             Some(watch.observe(&look)?.to_string())
         };
         steps.iter().filter_map(line).collect()
@@ -219,6 +228,21 @@ mod tests {
             lines(&[&steps[..], &end].concat()),
             ["10 min 3 s until 1970-01-01T00:12:03Z, with 1,200 late events and a worst delay of 10 min 0 s (cause: \
               reason 130); see `walpost find --since 1970-01-01T00:01:55Z --until 1970-01-01T00:12:04Z --summary`"]
+        );
+    }
+
+    #[test]
+    fn an_incident_with_a_lost_slot_begins_at_the_checkpoint() {
+        let mut watch = IncidentWatch::new(at(100));
+        let mut observe = |second, state, last_served| {
+            let status = &Status { reason: Some("no slot".to_owned()), ..Status::of(state) };
+            watch.observe(&Look { at: at(second), status, late: None, last_served, last_silence: None })
+        };
+        assert_eq!(observe(101, State::Lost, Some(at(40))), None);
+        assert_eq!(
+            observe(110, State::Streaming, None).unwrap().to_string(),
+            "1 min 1 s until 1970-01-01T00:01:41Z, with no late event from this relay (cause: no slot); see `walpost \
+             find --since 1970-01-01T00:00:35Z --until 1970-01-01T00:01:42Z --summary`"
         );
     }
 

@@ -186,6 +186,7 @@ impl ProcessStatus {
             at: SystemTime::now(),
             status: &self.now(),
             late: relays.iter().filter_map(|relay| relay.metrics.late.take()).reduce(LateEvents::and),
+            last_served: relays.iter().filter_map(|relay| relay.take_last_served()).min(),
             last_silence: relays.iter().flat_map(|relay| relay.silences()).max_by_key(|silence| silence.until_ms),
         };
         let Some(incident) = judge(&mut self.incidents(), &look) else { return };
