@@ -168,6 +168,8 @@ pub struct InspectedOutbox {
     pub(crate) scope: HorizonScope,
     /// Whether `walpost.waiting_rows` exists, and may list rows of the table.
     pub(crate) may_have_waiting_rows: bool,
+    /// The SQL condition that a row's published mark has cancelled it.
+    pub(crate) is_cancelled: String,
 }
 
 /// The publication that one slot streams.

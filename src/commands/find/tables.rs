@@ -202,8 +202,9 @@ impl TableSelection<'_> {
         known: TableRowFacts,
     ) -> (Event, Option<Record>) {
         let TableSelection { table, facts, mapping, .. } = self;
+        let now_ms = jiff::Timestamp::now().as_millisecond();
         let mut event = Event {
-            time_ms: known.created_ms,
+            time_ms: known.application_created_ms.filter(|time_ms| *time_ms <= now_ms).or(known.created_ms),
             lacks_mark: table.own.after_publish == AfterPublish::Mark && known.is_confirmed && !known.is_marked,
             ..Event::of_row(row, router)
         };
@@ -213,7 +214,7 @@ impl TableSelection<'_> {
             let column = mapping.column(Field::CreatedAt).and_then(|index| facts.columns.get(index));
             let has_zone = column.is_some_and(|it| it.value_type_oid == TIMESTAMPTZ);
             let earliest = created_ms - if has_zone { CLOCK_ERROR_MS.0 } else { CLOCK_ERROR_MS.1 };
-            if (0..jiff::Timestamp::now().as_millisecond()).contains(&earliest) {
+            if (0..now_ms).contains(&earliest) {
                 event.not_before_ms = earliest;
             }
         }
@@ -226,6 +227,11 @@ impl TableSelection<'_> {
         }
         if known.is_marked && table.skip_marked_rows && table.own.after_publish != AfterPublish::Mark {
             event.stated = skipped("the row is marked as published, and skip_marked_rows is on");
+        }
+        if known.is_cancelled {
+            let reason = "the row was cancelled, because it was marked as published before its due time";
+            event.stated =
+                Some((Fate::Skipped, Diagnosis::new(reason, "insert a new row if the event is still needed")));
         }
         if table.listed.state != TableState::Served {
             let why = Diagnosis::new("its table has not joined the publication", "see `walpost doctor`");

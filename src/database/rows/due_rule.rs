@@ -89,6 +89,13 @@ impl DueRule {
         self.sql(statement!(due_rule, is_future), &[])
     }
 
+    /// Returns a condition that a row's published mark has cancelled it. Without a due time, it is `false`.
+    pub(crate) fn is_cancelled(table: &Table, facts: &TableFacts, mapping: &Mapping) -> String {
+        let Some(rule) = DueRule::of(table, facts, mapping) else { return "false".to_owned() };
+        let times = [("is_future", &*rule.is_future()), ("was_missed", "false")];
+        format!("({} AND {}) IS TRUE", rule.is_marked, rule.sql(statement!(due_rule, is_cancelled), &times))
+    }
+
     /// Returns the expression for a row's [`Standing`]. A recovery passes the result of [`outage_start`].
     pub(crate) fn standing(&self, outage_start: Option<&str>) -> String {
         let was_missed = match outage_start {

@@ -28,6 +28,8 @@ pub struct TableRowFacts {
     pub application_created_ms: Option<i64>,
     pub id: Option<String>,
     pub is_marked: bool,
+    /// Whether the mark has cancelled the row before its due time.
+    pub is_cancelled: bool,
     /// Whether the publication would pass the row with its current values.
     pub is_passed: bool,
     pub is_before_slot: bool,
@@ -149,6 +151,7 @@ async fn facts_sql(client: &Client, outbox: &InspectedOutbox) -> Result<String, 
         ("row_application_time", &in_application_zone(table, mapping).unwrap_or_else(no_time)),
         ("row_id", &mapping.sql(Field::Id).unwrap_or_else(|| "NULL".to_owned())),
         ("row_mark", mapping.mark().map_or("NULL", |mark| &mark.value)),
+        ("row_cancelled", &outbox.is_cancelled),
         ("row_passes", &outbox.passes()),
         ("row_before_slot", before_slot.as_deref().unwrap_or("false")),
         ("row_before_interval", before_interval.as_deref().unwrap_or("false")),

@@ -3,6 +3,7 @@
 use crate::config::{Outbox, Settings, Table, TableState};
 use crate::database::catalog::{self, PublicationFacts, TableFacts, columns};
 use crate::database::encoding;
+use crate::database::rows::due_rule::DueRule;
 use crate::database::rows::scans;
 use crate::database::state::shard_layout::{self, ShardLayout, ShardState};
 use crate::failure::{Failure, FailureKind, Fallible};
@@ -98,6 +99,7 @@ pub(crate) async fn inspect(
     };
     Ok(InspectedOutbox {
         may_have_waiting_rows: shared.may_have_waiting_rows,
+        is_cancelled: DueRule::is_cancelled(table, &table_facts, &mapping),
         name: slot.to_owned(),
         identity: columns::identity(table, &table_facts),
         earlier_message_ids: table.own.columns.stored.message_ids.clone(),

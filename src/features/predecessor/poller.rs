@@ -11,7 +11,7 @@ use crate::database::rows::{newest_rows, selection};
 use crate::database::state::{interval, pre_slot_rows, shard_layout};
 use crate::diagnosis::Diagnosis;
 use crate::features::predecessor::poller::infer_marks::{WAITING, status_column};
-use crate::message::outbox::{Field, QuotedBytes, plain_name};
+use crate::message::outbox::{Field, Mapping, QuotedBytes, plain_name};
 use crate::names::{TableName, quote_ident};
 use crate::pgoutput::oid::INTEGERS;
 use crate::postgres::{Client, QueryError, query};
@@ -76,11 +76,17 @@ pub(crate) async fn queue_length(client: &Client, facts: &TableFacts, row_filter
     query::read(client, &name).one_with(QUICKLY, &statement, &[]).await.ok()
 }
 
+/// Returns a condition that a relay has marked a row. The mark with which an application cancels a row does not count.
+fn is_marked_as_published(table: &Table, facts: &TableFacts, mapping: &Mapping) -> Option<String> {
+    let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
+    Some(format!("({} IS NOT NULL AND NOT ({}))", mark.value, DueRule::is_cancelled(table, facts, mapping)))
+}
+
 async fn has_marked_rows(client: &Client, inspected: &InspectedTable, checkpoint: &Checkpoint) -> Option<bool> {
     let InspectedTable { table, facts, .. } = inspected;
     let mapping = columns::mapping(table, facts).ok()?;
-    let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
-    let mut terms = vec![format!("{} IS NOT NULL", mark.value), selection::written_since(checkpoint.horizon?)];
+    let is_published = is_marked_as_published(table, facts, &mapping)?;
+    let mut terms = vec![is_published, selection::written_since(checkpoint.horizon?)];
     let first_id = interval::read(client, table, facts, &mapping).await.ok()?.and_then(|interval| interval.first_id);
     let order = first_id.as_ref().map(|(id, _)| format!("ORDER BY {}", quote_ident(id))).unwrap_or_default();
     terms.extend(first_id.map(|(id, first)| format!("{} >= {first}", quote_ident(&id))));
@@ -109,8 +115,7 @@ impl MarkProbe {
     /// Returns `None` if the table has no mark, or if its rows are marked from the start.
     pub(crate) fn of(table: &Table, facts: &TableFacts) -> Option<MarkProbe> {
         let mapping = columns::mapping(table, facts).ok()?;
-        let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
-        let columns = format!("xmin, {} IS NOT NULL AS marked", mark.value);
+        let columns = format!("xmin, {} AS marked", is_marked_as_published(table, facts, &mapping)?);
         let newest_rows = newest_rows::query(facts, &mapping, &columns);
         Some(MarkProbe { table: facts.sql(), columns, newest_rows, since: None })
     }

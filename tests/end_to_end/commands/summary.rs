@@ -97,3 +97,30 @@ fn a_time_without_a_zone_makes_no_event_late_and_causes_no_routine_warning() {
     }
     assert!(outbox.refuses("find --key other --since 1h", 1).contains("has no time zone"));
 }
+
+#[test]
+fn a_period_omits_the_hours_between_two_zones_and_a_cancelled_row_is_named() {
+    let postgres = Postgres::start_major(MAJOR);
+    let mut outbox = ShortPayloadOutbox::new(&postgres, "available_at timestamp, published_at timestamp");
+    outbox.set("COLUMNS_TIME_ZONE", "America/New_York").set("AFTER_PUBLISH", "mark");
+    outbox.sql.execute("alter table outbox_messages alter created_at type timestamp");
+    outbox.run("setup");
+    outbox.sql.execute(
+        "insert into outbox_messages (payload, created_at, available_at) values \
+         ('inside', '2026-06-01 08:30', '2026-06-01 08:30'), ('between', '2026-06-01 10:30', '2026-06-01 10:30'), \
+         ('cancelled', '2026-06-01 08:40', '2099-01-01')",
+    );
+    outbox.sql.execute(
+        "update outbox_messages set published_at = now() at time zone 'America/New_York' where payload = 'cancelled'",
+    );
+    // A polling relay's marks would make the relay refuse to start.
+    outbox.catch_up();
+    assert_eq!(outbox.published(), "inside between");
+    let period = "--since 2026-06-01T12:00:00Z --until 2026-06-01T13:00:00Z";
+    assert_eq!(summary(&outbox, period)["events"], 2);
+    let listed = outbox.run(&format!("find --json {period}")).stdout;
+    let events = Vec::from_iter(listed.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")));
+    let with_fate = |fate: &str| events.iter().find(|event| event["fate"] == fate).expect(&listed);
+    assert!(with_fate("published")["time"].as_str().unwrap().starts_with("2026-06-01T12:30:00"), "{listed}");
+    assert!(with_fate("skipped")["reason"].as_str().unwrap().contains("was cancelled"), "{listed}");
+}
