@@ -105,7 +105,8 @@ pub struct SessionCarryover {
     pub progressed: bool,
     /// Whether the session ended with [`SessionEnd::ParkedFirst`].
     pub parked_first: bool,
-    /// Set if the session has fallen back to protocol version 1: see [`PgoutputMode::Fallback`].
+    /// Set if the session has fallen back to protocol version 1: see
+    /// [`PgoutputMode::Fallback`](super::protocol::PgoutputMode::Fallback).
     pub fallback_until: Option<Lsn>,
     /// The connection that keeps standbys from taking the slot while the relay switches the protocol.
     pub reservation: Option<ControlConnection>,
