@@ -25,8 +25,9 @@ fn follow(outbox: &ShortPayloadOutbox, remedy: &str) {
     let commands = super::remedies::commands(remedy);
     for (index, command) in commands.iter().enumerate() {
         assert!(!command.contains("--accept-gap"), "{remedy}");
+        let answer = if command.starts_with("walpost take-over") { "yes" } else { &outbox.name };
         let command = outbox.walpost(command.strip_prefix("walpost ").expect("a command of walpost"));
-        let output = command.typing(&format!("{}\n", outbox.name), seconds(60));
+        let output = command.typing(&format!("{answer}\n"), seconds(60));
         // This code says that the next step is still needed.
         assert!(output.code == 0 || output.code == 100 && index + 1 < commands.len(), "{remedy}: {output:?}");
     }
