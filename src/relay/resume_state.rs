@@ -138,9 +138,10 @@ impl ResumeState {
             Some(checkpoint) if acquired.same_history => checkpoint.confirmed_lsn,
             _ => acquired.confirmed,
         };
-        let identity = acquired.identity.clone();
-        self.history
-            .enter(acquired.epoch, StreamProgress { confirmed: acquired.confirmed, received, recorded, identity });
+        let skipped_until =
+            before.map_or(Lsn::INVALID, |memory| memory.skipped_until).max(self.remembered.parked_until);
+        let (confirmed, identity) = (acquired.confirmed, acquired.identity.clone());
+        self.history.enter(acquired.epoch, StreamProgress { confirmed, received, recorded, skipped_until, identity });
     }
 
     /// Returns the protocol for the next replication connection.

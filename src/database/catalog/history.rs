@@ -82,6 +82,9 @@ pub struct StreamProgress {
     pub received: Lsn,
     /// The furthest position that is known to be recorded in the checkpoint, which never moves back within an epoch.
     pub recorded: Lsn,
+    /// The rows that one session has parked and a later one has skipped were stored before this position. The later
+    /// session may have confirmed such a row before its stream reached that write.
+    pub skipped_until: Lsn,
     pub identity: DatabaseIdentity,
 }
 
@@ -275,10 +278,12 @@ fn positions(resume_facts: &ResumeFacts<'_>, slot_at: Lsn) -> ResumeVerdict {
     let memory = resume_facts.memory.filter(|memory| memory.identity.same_database(now));
     // The same holds for a position from a lost history, if the checkpoint describes the surviving history. The
     // exception is a slot that was synchronized from the old primary: it is at a position that this process confirmed,
-    // although the checkpoint may be slightly behind.
+    // although the checkpoint may be slightly behind. That does not help if the server may lack a parked row that was
+    // confirmed.
     let synced = resume_facts.slot.is_some_and(|slot| slot.flags.synced);
     let comparable = memory.filter(|memory| {
-        let promoted = memory.identity.timeline != now.timeline && synced;
+        let has_parked_rows = slot_at >= memory.skipped_until;
+        let promoted = memory.identity.timeline != now.timeline && synced && has_parked_rows;
         resume_facts.checkpoint.is_none() || promoted || !memory.forked(now, resume_facts.checkpoint)
     });
     let Some(confirmed) = resume_facts.confirmed(comparable) else {

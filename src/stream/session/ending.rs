@@ -324,9 +324,7 @@ impl SessionEnd {
             SessionEnd::Failed(SessionError::Sink(_)) => true,
             // The server went away, and may return from a snapshot that lacks those parked messages.
             SessionEnd::ServerStopping(_)
-            | SessionEnd::Failed(SessionError::Stream(_) | SessionError::WalsenderGone)
-            // A skipped row would be confirmed before the stream has passed the commit that parked it.
-            | SessionEnd::SwitchesProtocol(_) => has_parked_since_checkpoint,
+            | SessionEnd::Failed(SessionError::Stream(_) | SessionError::WalsenderGone) => has_parked_since_checkpoint,
             SessionEnd::Failed(
                 SessionError::Decode(_)
                 | SessionError::CheckpointLost(_)
@@ -338,7 +336,8 @@ impl SessionEnd {
             | SessionEnd::Closed
             | SessionEnd::PublicationChanged(_)
             | SessionEnd::KafkaUnreachable
-            | SessionEnd::ParkedFirst => false,
+            | SessionEnd::ParkedFirst
+            | SessionEnd::SwitchesProtocol(_) => false,
         }
     }
 }

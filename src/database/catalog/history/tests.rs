@@ -91,6 +91,7 @@ fn remembered(confirmed: u64) -> Option<StreamProgress> {
         confirmed: Lsn(confirmed),
         received: Lsn(confirmed),
         recorded: Lsn::INVALID,
+        skipped_until: Lsn::INVALID,
         identity: identity(),
     })
 }
@@ -210,6 +211,7 @@ fn progress_on_another_server_does_not_invalidate_the_checkpoint() {
             confirmed: Lsn(0x8000),
             received: Lsn(0x8000),
             recorded: Lsn(0x8000),
+            skipped_until: Lsn::INVALID,
             identity: DatabaseIdentity { system_identifier: "another".into(), ..identity() },
         });
     });
@@ -262,6 +264,13 @@ fn a_position_confirmed_on_a_lost_history_does_not_hide_a_gap() {
         c.slot.as_mut().unwrap().flags.synced = true;
     };
     assert_eq!(gap(copied), "new epoch");
+    // The promoted server may lack a parked row that a later session has skipped and confirmed.
+    let lacks_parked_row = |c: &mut ResumeVerdictInputs| {
+        c.identity.timeline = Some(4);
+        c.slot.as_mut().unwrap().flags.synced = true;
+        c.memory.as_mut().unwrap().skipped_until = Lsn(0x1801);
+    };
+    assert_eq!(gap(lacks_parked_row), "gap");
 }
 
 #[test]
