@@ -103,6 +103,8 @@ pub(super) struct Connection<'a> {
     used_at: Instant,
     expires_at: Option<Instant>,
     pub cluster_id: String,
+    /// The duration of the first request, which the broker answers from its memory.
+    pub round_trip: Duration,
 }
 
 impl Connector {
@@ -187,8 +189,11 @@ impl Connector {
             used_at: Instant::now(),
             expires_at: None,
             cluster_id: String::new(),
+            round_trip: Duration::ZERO,
         };
+        let asked_at = Instant::now();
         connection.versions = connection.call(Api::Versions, |_| {}, |reader| reader.api_versions()).await?;
+        connection.round_trip = asked_at.elapsed();
         if let Some(login) = &self.login {
             let started_at = Instant::now();
             let lifetime = login.perform(&mut connection).await?;

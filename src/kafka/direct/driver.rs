@@ -175,7 +175,7 @@ impl Driver {
         if let Some(response) = response {
             self.shared.engine().on_response(link, response, Instant::now());
         } else {
-            self.shared.engine().on_connected(link, &connection.cluster_id);
+            self.shared.engine().on_connected(link, &connection.cluster_id, connection.round_trip);
             if self.shared.cluster_id.set(connection.cluster_id.clone()).is_ok() {
                 // The sink waits for this before it passes on its first record.
                 self.mailbox.put(|_| {});

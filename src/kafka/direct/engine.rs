@@ -31,8 +31,8 @@ use lookups::Lookups;
 pub use outcome::Outcome;
 use queues::{PartitionKey, Queues};
 
-/// The size up to which batches share a request. Some services close the connection on a larger one.
-const SHARED_REQUEST_BYTES: usize = 1_000_000;
+/// Records that gather are counted after this many bytes, because together they may fill a request.
+const POLL_EVERY_BYTES: usize = 128_000;
 /// The longest time for which records gather behind a request, although another connection could take them.
 const GATHER_MAX: Duration = Duration::from_millis(50);
 /// The interval at which back-offs and other waits are checked, while anything waits.
@@ -59,6 +59,7 @@ pub struct Engine {
     next_poll: Option<Instant>,
     /// Whether a batch that waits for `linger.ms` could be sent now.
     has_lingering: bool,
+    bytes_since_poll: usize,
     needs_poll: bool,
     outcomes: Vec<Outcome>,
 }
@@ -82,6 +83,7 @@ pub enum Action {
 #[derive(Default)]
 struct ReadyPartitions {
     keys: Vec<PartitionKey>,
+    bytes: usize,
     /// The earliest time at which one of them stops waiting for further records.
     due_at: Option<Instant>,
     /// Whether one of them has a full batch, or has waited for [`GATHER_MAX`].
@@ -105,6 +107,7 @@ impl Engine {
             released_before: 0,
             next_poll: None,
             has_lingering: false,
+            bytes_since_poll: 0,
             needs_poll: false,
             outcomes: Vec::new(),
         }
@@ -163,6 +166,10 @@ impl Engine {
             self.lookups.hurry();
             self.needs_poll = true;
         }
+        self.bytes_since_poll += bytes;
+        if self.bytes_since_poll >= POLL_EVERY_BYTES {
+            self.poll_by(now);
+        }
         let Some(is_full) = change else { return Ok(()) };
         match self.queues.get(key).leader {
             // The broker's next response causes a poll.
@@ -213,6 +220,7 @@ impl Engine {
     /// each event of a connection.
     pub fn poll(&mut self, now: Instant, actions: &mut Vec<Action>) -> Option<Instant> {
         (self.next_poll, self.has_lingering, self.needs_poll) = (None, false, false);
+        self.bytes_since_poll = 0;
         if self.fatal_error.is_some() {
             return None;
         }
@@ -227,8 +235,9 @@ impl Engine {
             self.brokers.close_seeds(actions);
         }
         let mut next_poll = (needs_lookup || self.queues.has_waiting()).then(|| now + TICK);
-        for (broker, ReadyPartitions { keys, due_at, is_urgent }) in ready {
-            let may_send = is_urgent || !self.brokers.gathers(broker);
+        for (broker, ReadyPartitions { keys, bytes, due_at, is_urgent }) in ready {
+            let fills_request = bytes >= self.brokers.shared_request_bytes(broker);
+            let may_send = is_urgent || fills_request || !self.brokers.gathers(broker);
             if let Some(due_at) = due_at
                 && due_at > now
             {
@@ -258,6 +267,7 @@ impl Engine {
             let due_at = if is_released { now } else { batch.created_at + self.limits.linger };
             let of_leader = ready.entry(leader).or_default();
             of_leader.keys.push(key);
+            of_leader.bytes += queue.first_batch_bytes();
             of_leader.is_urgent |= batch.is_closed || now >= batch.created_at + GATHER_MAX;
             of_leader.due_at = Some(of_leader.due_at.map_or(due_at, |earlier| earlier.min(due_at)));
         }
@@ -288,7 +298,7 @@ impl Engine {
     ) {
         while !keys.is_empty() && !self.brokers.is_throttled(broker, now) {
             let Some(link) = self.brokers.idle_link(broker) else { return self.brokers.connect(broker, now, actions) };
-            let (taken, rest) = keys.split_at(self.count_for_one_request(keys));
+            let (taken, rest) = keys.split_at(self.count_for_one_request(broker, keys));
             keys = rest;
             let mut taken = taken.to_vec();
             taken.sort_unstable();
@@ -301,8 +311,8 @@ impl Engine {
 
     /// Returns how many of the first partitions share a request. A record above the batch size gets a request of its
     /// own, so that even the rejection of a whole request identifies it.
-    fn count_for_one_request(&self, keys: &[PartitionKey]) -> usize {
-        let limit = self.limits.request_bytes.min(SHARED_REQUEST_BYTES);
+    fn count_for_one_request(&self, broker: BrokerId, keys: &[PartitionKey]) -> usize {
+        let limit = self.limits.request_bytes.min(self.brokers.shared_request_bytes(broker));
         let mut request_bytes = self.limits.request_overhead;
         let fits = |key: &&PartitionKey| {
             let batch_bytes = self.queues.get(**key).first_batch_bytes();

@@ -224,7 +224,9 @@ impl WorldState {
         let Some(cluster) = self.cluster_of_new_client() else { return self.lose_connection(number, link, now) };
         self.note(|| format!("producer {number}: {link:?} reaches broker {broker} of the cluster {cluster:?}"));
         self.direct(number).connections.insert(link, (broker, cluster));
-        self.direct(number).engine.on_connected(link, cluster);
+        // Every other producer takes its brokers for distant ones, to which it opens more connections.
+        let round_trip = Duration::from_millis(if number.is_multiple_of(2) { 1 } else { 30 });
+        self.direct(number).engine.on_connected(link, cluster, round_trip);
         let producer = &mut self.kafka.producers[number];
         producer.cluster.get_or_insert(cluster);
         producer.mailbox.put(|_| {});

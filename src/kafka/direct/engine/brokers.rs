@@ -1,5 +1,5 @@
-//! Tracks the brokers and their connections. A broker has up to two, which are opened on demand and carry one request
-//! each, because a broker serves the requests of a connection one at a time anyway.
+//! Tracks the brokers and their connections. They are opened on demand and carry one request each, because a broker
+//! serves the requests of a connection one at a time anyway.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,20 @@ use super::Action;
 use super::queues::PartitionKey;
 use crate::kafka::backoff;
 
-const LINKS: usize = 2;
+/// How records are divided among the connections to a broker.
+#[derive(Clone, Copy)]
+struct Division {
+    links: usize,
+    /// The size up to which batches share a request.
+    request_bytes: usize,
+}
+
+/// While the followers fetch one request of two full batches, the leader receives the next.
+const NEAR: Division = Division { links: 2, request_bytes: 520_000 };
+/// A connection carries only the broker's socket buffer in each round trip, which is 100 kB by default.
+const DISTANT: Division = Division { links: 6, request_bytes: 260_000 };
+const DISTANT_FROM: Duration = Duration::from_millis(10);
+const LINKS: usize = DISTANT.links;
 /// From this mean number of records in a request, a second request in flight costs the broker more time than it saves.
 const GATHERS_FROM: f64 = 4.0;
 /// The number of requests over which that mean is taken.
@@ -43,6 +56,8 @@ struct Broker {
     slots: [Slot; LINKS],
     throttled_until: Option<Instant>,
     mean_records: f64,
+    /// The shortest round trip with which a connection has begun.
+    round_trip: Option<Duration>,
 }
 
 /// Each connection has its own back-off, because a broker may accept only one.
@@ -72,11 +87,21 @@ enum LinkState {
 impl Broker {
     fn move_to(&mut self, address: String) {
         self.address = address;
+        self.round_trip = None;
         for slot in &mut self.slots {
             slot.is_unwanted = true;
             slot.failures = 0;
             slot.connect_after = None;
         }
+    }
+
+    fn division(&self) -> Division {
+        let is_distant = self.round_trip.is_some_and(|round_trip| round_trip >= DISTANT_FROM);
+        if is_distant { DISTANT } else { NEAR }
+    }
+
+    fn usable_slots(&self) -> &[Slot] {
+        &self.slots[..self.division().links]
     }
 
     fn is_connected(&self) -> bool {
@@ -89,8 +114,8 @@ impl Broker {
 
     /// Returns the connection to open next, unless one is being opened or it must back off.
     fn slot_to_open(&self, now: Instant) -> Option<usize> {
-        let index =
-            self.slots.iter().position(|slot| matches!(slot.state, LinkState::Closed | LinkState::Connecting(_)))?;
+        let is_unopened = |slot: &Slot| matches!(slot.state, LinkState::Closed | LinkState::Connecting(_));
+        let index = self.usable_slots().iter().position(is_unopened)?;
         let slot = &self.slots[index];
         (slot.state == LinkState::Closed && slot.connect_after.is_none_or(|at| now >= at)).then_some(index)
     }
@@ -191,7 +216,12 @@ impl Brokers {
 
     /// Whether every connection to the broker has a request in flight.
     pub(super) fn is_saturated(&self, id: BrokerId) -> bool {
-        self.all.get(&id).is_some_and(|broker| broker.slots.iter().all(|slot| matches!(slot.state, LinkState::Busy(_))))
+        let is_busy = |slot: &Slot| matches!(slot.state, LinkState::Busy(_));
+        self.all.get(&id).is_some_and(|broker| broker.usable_slots().iter().all(is_busy))
+    }
+
+    pub(super) fn shared_request_bytes(&self, id: BrokerId) -> usize {
+        self.all.get(&id).map_or(NEAR, Broker::division).request_bytes
     }
 
     /// Whether records arrive so quickly that they should gather until the broker has answered its current request.
@@ -266,7 +296,10 @@ impl Brokers {
         self.change(link, LinkState::Busy(partitions));
     }
 
-    pub(super) fn on_connected(&mut self, link: Link) {
+    pub(super) fn on_connected(&mut self, link: Link, round_trip: Duration) {
+        if let Some(broker) = self.all.get_mut(&link.broker) {
+            broker.round_trip = Some(broker.round_trip.map_or(round_trip, |shortest| shortest.min(round_trip)));
+        }
         self.change(link, LinkState::Idle);
     }
 

@@ -80,8 +80,8 @@ fn precedes_storing(code: Code) -> bool {
 
 impl Engine {
     /// Notes a connection that has logged in, and has reported this cluster.
-    pub fn on_connected(&mut self, link: Link, cluster_id: &str) {
-        self.brokers.on_connected(link);
+    pub fn on_connected(&mut self, link: Link, cluster_id: &str, round_trip: Duration) {
+        self.brokers.on_connected(link, round_trip);
         let known = self.cluster_id.get_or_insert_with(|| cluster_id.to_owned());
         if known != cluster_id && !injected_bug!(TrustsEveryConnection) {
             self.stop(OTHER_CLUSTER);

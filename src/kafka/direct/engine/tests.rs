@@ -23,6 +23,7 @@ struct Fixture {
     /// The addresses that accept no connection.
     down: Vec<&'static str>,
     connections_max: usize,
+    round_trip: Duration,
     open: Vec<Link>,
     connected_to: Vec<String>,
     /// The address that broker 2 advertises.
@@ -42,7 +43,8 @@ impl Fixture {
             tickets: 0,
             leaders: vec![1, 1, 1, 2],
             down: Vec::new(),
-            connections_max: 2,
+            connections_max: 100,
+            round_trip: Duration::from_millis(1),
             open: Vec::new(),
             connected_to: Vec::new(),
             second_address: "two",
@@ -88,7 +90,7 @@ impl Fixture {
                     self.engine.on_lost(link, self.now);
                 } else {
                     self.open.push(link);
-                    self.engine.on_connected(link, "cluster");
+                    self.engine.on_connected(link, "cluster", self.round_trip);
                 }
                 self.connected_to.push(address);
             }
@@ -201,6 +203,20 @@ fn at_a_high_rate_records_gather_behind_a_request_unless_it_is_slow_or_their_bat
     assert!(fixture.send(&[2]).is_empty());
     fixture.respond(&large[0], Code::NoError, &[], 0);
     assert_eq!(shapes(&fixture.run_for(0)), [(1, vec![2])]);
+}
+
+#[test]
+fn a_backlog_fills_two_requests_to_a_near_broker_and_six_smaller_ones_to_a_distant_broker() {
+    for (round_trip_ms, expected) in [(1, vec![5; 2]), (30, vec![2; 6])] {
+        let mut fixture = Fixture::new(|limits| limits.batch_bytes = 256_000);
+        fixture.round_trip = Duration::from_millis(round_trip_ms);
+        fixture.leaders = vec![1; 20];
+        let first = fixture.send(&[0; 100]);
+        fixture.respond(&first[0], Code::NoError, &[], 0);
+        (0..20).for_each(|partition| fixture.append(partition, 100_000).unwrap());
+        let batches: Vec<usize> = fixture.run_for(1).iter().map(|(_, batches)| batches.len()).collect();
+        assert_eq!(batches, expected, "at {round_trip_ms} ms");
+    }
 }
 
 #[test]
