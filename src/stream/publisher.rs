@@ -235,12 +235,19 @@ impl<'a, O: PublishObserver> Publisher<'a, O> {
     fn send(&mut self, ticket: Ticket, record: Record, now: Instant) {
         let committed = if self.mode.is_streamed() { self.window.tracker.commit_time(ticket) } else { None };
         if let Err(why) = self.window.send(ticket, record, committed, now) {
-            self.stop(Diagnosis { remedy: format!("{}; then {}", why.remedy, self.mode.restart()), ..why });
+            self.stop_after_topic_check(why);
         }
+    }
+
+    fn stop_after_topic_check(&mut self, why: Diagnosis) {
+        self.stop(Diagnosis { remedy: format!("{}; then {}", why.remedy, self.mode.restart()), ..why });
     }
 
     /// Settles the rows that Kafka has acknowledged, and applies the policies to those that it has rejected.
     pub(crate) fn handle_deliveries(&mut self, now: Instant) {
+        if let Err(why) = self.window.finish_topic_checks(now) {
+            self.stop_after_topic_check(why);
+        }
         let mut deliveries = std::mem::take(&mut self.deliveries);
         self.window.sink.run_iteration(now, &mut deliveries);
         for delivery in deliveries.drain(..) {

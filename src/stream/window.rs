@@ -2,7 +2,7 @@
 //! the sink its record, and the issuer its receipt. `Window` keeps these three in step, and enforces the limits
 //! of the settings and the record gate.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -44,14 +44,10 @@ pub(super) struct Window<'a> {
     pub(super) kept: KeptRows,
     /// Checks the topics of a new relay before their first records.
     pub(super) topic_gate: Option<Arc<dyn RecordGate>>,
+    /// The first record of each topic that the sink withholds until the gate has decided, in ticket order.
+    unchecked: VecDeque<(Ticket, Record)>,
     /// A record that the sink has not accepted yet. No other record is sent before it.
-    pending: Option<PendingRecord>,
-}
-
-struct PendingRecord {
-    ticket: Ticket,
-    record: Record,
-    awaits_topic_check: bool,
+    pending: Option<(Ticket, Record)>,
 }
 
 /// What is needed in addition to a record, in case it has to be parked.
@@ -86,6 +82,7 @@ impl<'a> Window<'a> {
             receipts: ReceiptIssuer::default(),
             kept: KeptRows::default(),
             topic_gate: None,
+            unchecked: VecDeque::new(),
             pending: None,
         }
     }
@@ -116,7 +113,7 @@ impl<'a> Window<'a> {
 
     /// Returns when the sink must run again even if it reports nothing.
     pub(super) fn next_iteration(&self, now: Instant) -> Option<Instant> {
-        if self.pending.as_ref().is_some_and(|pending| pending.awaits_topic_check) {
+        if !self.unchecked.is_empty() {
             return Some(now + TOPIC_CHECK_POLL_EVERY);
         }
         if self.sink.needs_iterations() || self.pending.is_some() {
@@ -159,44 +156,60 @@ impl<'a> Window<'a> {
         committed: Option<SystemTime>,
         now: Instant,
     ) -> Result<(), Diagnosis> {
-        if let Some(gate) = &self.topic_gate {
-            match gate.admit(&record, now) {
-                GateDecision::Admitted => {}
-                GateDecision::Open => self.topic_gate = None,
-                GateDecision::Wait => {
-                    self.pending = Some(PendingRecord { ticket, record, awaits_topic_check: true });
-                    return Ok(());
+        match self.topic_gate.as_ref().map(|gate| gate.admit(&record, now)) {
+            None | Some(GateDecision::Admitted) => {}
+            Some(GateDecision::Open) => self.topic_gate = None,
+            Some(GateDecision::Wait) => {
+                if self.sink.withhold(&record.topic) {
+                    self.unchecked.push_back((ticket, record.clone()));
                 }
-                GateDecision::Refused(why) => {
-                    self.sink.freeze(ticket);
-                    self.pending = Some(PendingRecord { ticket, record, awaits_topic_check: false });
-                    return Err(why);
-                }
+            }
+            Some(GateDecision::Refused(why)) => {
+                self.sink.freeze(ticket);
+                self.pending = Some((ticket, record));
+                return Err(why);
             }
         }
         if let Err(SinkBusy(record)) = self.sink.send(ticket, record, committed, now) {
-            self.pending = Some(PendingRecord { ticket, record, awaits_topic_check: false });
+            self.pending = Some((ticket, record));
+        }
+        Ok(())
+    }
+
+    /// Lets the sink produce the topics whose checks have ended. Fails if one of them forbids publishing.
+    pub(super) fn finish_topic_checks(&mut self, now: Instant) -> Result<(), Diagnosis> {
+        while let Some((ticket, record)) = self.unchecked.front() {
+            match self.topic_gate.as_ref().map(|gate| gate.admit(record, now)) {
+                None | Some(GateDecision::Admitted | GateDecision::Open) => self.sink.stop_withholding(&record.topic),
+                Some(GateDecision::Wait) => break,
+                Some(GateDecision::Refused(why)) => {
+                    self.sink.freeze(*ticket);
+                    self.unchecked.clear();
+                    return Err(why);
+                }
+            }
+            self.unchecked.pop_front();
         }
         Ok(())
     }
 
     /// Removes the pending record, which the caller must send again.
     pub(super) fn take_pending(&mut self) -> Option<(Ticket, Record)> {
-        self.pending.take().map(|pending| (pending.ticket, pending.record))
+        self.pending.take()
     }
 
     /// The records that can still be taken back because no producer has them, in ticket order.
     pub(super) fn unsent(&self) -> impl Iterator<Item = (Ticket, &Record)> {
-        self.sink.all_held().chain(self.pending.as_ref().map(|pending| (pending.ticket, &pending.record)))
+        self.sink.all_held().chain(self.pending.as_ref().map(|(ticket, record)| (*ticket, record)))
     }
 
     /// Takes back an unsent record. Its ticket stays in flight until the caller settles it.
     pub(super) fn take_back(&mut self, ticket: Ticket) -> Option<Record> {
-        let Some(pending) = self.pending.take_if(|pending| pending.ticket == ticket) else {
+        let Some((_, record)) = self.pending.take_if(|(pending, _)| *pending == ticket) else {
             return self.sink.take(ticket);
         };
         self.sink.pass(ticket);
-        Some(pending.record)
+        Some(record)
     }
 
     /// Settles a ticket whose record Kafka has stored, and returns the commit time of its transaction.

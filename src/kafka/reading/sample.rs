@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::Consumer as _;
@@ -108,31 +108,42 @@ fn offset_ranges(
     partitions.iter().filter_map(range).collect()
 }
 
-/// Samples topics one after another over the same connections, because opening and closing a consumer takes far longer
-/// than a sample. Dropping it blocks while they are closed.
+/// Samples topics over the same connections, because opening and closing a consumer takes far longer than a sample.
+/// Dropping it blocks while they are closed.
 #[derive(Default)]
-pub(crate) struct TopicSampler(Mutex<Option<SamplerClients>>);
+pub(crate) struct TopicSampler(Mutex<Option<Arc<SamplerClients>>>);
 
 struct SamplerClients {
+    /// Several threads may use this at once.
     metadata: AuthenticatedClient<Consumer>,
-    /// This is opened for the first topic that has records.
-    records: Option<AuthenticatedClient<Consumer>>,
+    /// This is opened for the first topic that has records, and reads one topic at a time.
+    records: Mutex<Option<AuthenticatedClient<Consumer>>>,
 }
 
 impl TopicSampler {
     pub(crate) fn read(&self, settings: &Settings, topic: &str, size: SampleSize) -> Result<TopicSample, ScanFailure> {
+        let sample = read(&*self.clients(settings)?, settings, topic, size);
+        if sample.is_err() {
+            // The clients are not used again, because they may hang.
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        }
+        sample
+    }
+
+    fn clients(&self, settings: &Settings) -> Result<Arc<SamplerClients>, ScanFailure> {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut clients = match kept.take().filter(|clients| !clients.metadata.is_outdated()) {
-            Some(clients) => clients,
-            None => SamplerClients { metadata: scanner::open(settings, without_group)?, records: None },
-        };
-        // The clients are not used again after an error, because they may hang.
-        read(&mut clients, settings, topic, size).inspect(|_| *kept = Some(clients))
+        if let Some(clients) = &*kept
+            && !clients.metadata.is_outdated()
+        {
+            return Ok(clients.clone());
+        }
+        let clients = SamplerClients { metadata: scanner::open(settings, without_group)?, records: Mutex::default() };
+        Ok(kept.insert(Arc::new(clients)).clone())
     }
 }
 
 fn read(
-    clients: &mut SamplerClients,
+    clients: &SamplerClients,
     settings: &Settings,
     topic: &str,
     size: SampleSize,
@@ -156,18 +167,21 @@ fn read(
     if filled.is_empty() {
         return Ok(TopicSample { partitions, records: Vec::new() });
     }
-    let consumer = match &mut clients.records {
+    let mut kept = clients.records.lock().unwrap_or_else(PoisonError::into_inner);
+    // The consumer is put back only after a success, because it may otherwise still deliver this topic's records.
+    let consumer = match kept.take() {
         Some(consumer) => consumer,
-        none => none.insert(scanner::open(settings, |_| {})?),
+        None => scanner::open(settings, |_| {})?,
     };
     // A consumer that is assigned a partition without knowing its leader looks for it only after a delay.
     consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT)?;
     let tails = filled.into_iter().map(|(number, Range { start, end })| {
         ((topic.to_owned(), number), start.max(end.saturating_sub(size.records_per_partition))..end)
     });
-    let records = read_records(Scanner::new(consumer, tails.collect())?, size)?;
+    let records = read_records(Scanner::new(&consumer, tails.collect())?, size)?;
     // This stops the fetching.
     consumer.unassign()?;
+    *kept = Some(consumer);
     Ok(TopicSample { partitions, records })
 }
 

@@ -1,5 +1,6 @@
 //! Passes each record to a producer, either directly or after it was held, unless it is a duplicate.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -51,6 +52,18 @@ impl KafkaSink {
         let record = if matches!(result, SendResult::Wait(_)) { detached(record) } else { record };
         self.apply(result, ticket.0, topic, record, now);
         Ok(())
+    }
+
+    /// Holds the records of a topic that has had none so far. Returns false if the topic is already withheld.
+    pub(crate) fn withhold(&mut self, topic: &Arc<str>) -> bool {
+        let topic = self.topics.id(topic);
+        self.topics.withheld.insert(topic)
+    }
+
+    pub(crate) fn stop_withholding(&mut self, topic: &Arc<str>) {
+        let topic = self.topics.id(topic);
+        self.topics.withheld.remove(&topic);
+        self.pending.held.wake(HoldQueueId::Topic(topic));
     }
 
     fn holds_all_records(&self) -> bool {

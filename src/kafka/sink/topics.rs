@@ -33,6 +33,8 @@ pub(crate) struct Topics {
     commands: AdminCommands,
     /// The topics that have failed, and for which records wait.
     failing: BTreeSet<TopicIndex>,
+    /// The topics that the caller is still checking. They are not looked up, because that may create them.
+    pub withheld: BTreeSet<TopicIndex>,
     /// Whether `on_route_error` is `wait`, so that no refusal needs a command afterwards.
     retries_refusals: bool,
 }
@@ -69,7 +71,7 @@ struct TopicFailure {
 /// Why a topic accepts no record now.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TopicUnavailable {
-    /// Its metadata is requested, or it has failed and is tried again later. Other topics continue.
+    /// It is withheld, its metadata is requested, or it has failed and is tried again later. Other topics continue.
     NotReady,
     /// Its new partition count waits until nothing is in flight.
     Blocked,
@@ -113,6 +115,9 @@ impl Topics {
         now: Instant,
         client: &dyn Client,
     ) -> Result<TopicInfo, TopicUnavailable> {
+        if self.withheld.contains(&id) {
+            return Err(TopicUnavailable::NotReady);
+        }
         let topic = &mut self.list[id.0 as usize];
         if let Some(info) = topic.deferred.take_if(|_| idle) {
             topic.update(info);
@@ -176,6 +181,7 @@ impl Topics {
     /// Notes that no record waits for any topic.
     pub(crate) fn on_release(&mut self) {
         self.failing.clear();
+        self.withheld.clear();
     }
 
     pub(crate) fn on_response(

@@ -1,5 +1,5 @@
 //! The interface through which a feature checks a topic before the sink gets its first record. A publisher has at most
-//! one gate, and asks it again every few milliseconds while a record waits. It therefore suits only short checks.
+//! one gate, and asks it again every few milliseconds while a topic waits. It therefore suits only short checks.
 
 use tokio::time::Instant;
 
@@ -16,7 +16,7 @@ pub enum GateDecision {
     Admitted,
     /// This record and all later ones may be sent, so the publisher drops the gate.
     Open,
-    /// The check is in progress, so the record must be offered again. Until then, reading pauses for all topics.
+    /// The check is in progress, so the record must be offered again. Until then, the sink holds its topic's records.
     Wait,
     /// The record must not be sent, which stops the publisher.
     Refused(Diagnosis),
