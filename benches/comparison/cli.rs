@@ -131,6 +131,12 @@ pub struct KafkaArgs {
     /// Use the replicated cluster, on which each topic has 12 partitions
     #[arg(long)]
     replicated: bool,
+    /// Reach that cluster with a round trip of 30 ms
+    #[arg(long, requires = "replicated")]
+    distant: bool,
+    /// Use one topic with one partition
+    #[arg(long, requires = "replicated", conflicts_with = "topics")]
+    one_partition: bool,
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u64).range(1..))]
     topics: u64,
     /// The size of the pool of the peer `producer`
@@ -140,7 +146,8 @@ pub struct KafkaArgs {
 
 impl KafkaArgs {
     fn apply(&self, spec: Spec) -> Spec {
-        Spec { replicated: self.replicated, topics: self.topics, producers: self.producers, ..spec }
+        let KafkaArgs { replicated, distant, one_partition, topics, producers } = *self;
+        Spec { replicated, distant, one_partition, topics, producers, ..spec }
     }
 }
 

@@ -9,7 +9,8 @@ use std::thread;
 use rdkafka::ClientConfig;
 use serde::{Deserialize, Serialize};
 
-use super::link::{self, LOCAL, Link, REMOTE};
+use super::link::{self, DISTANT, LOCAL, Link, REMOTE};
+use super::spec::Spec;
 use kit::{Broker, JvmProfile, Kafka, java, kafka_classpath, new_dir, seconds, wait_some};
 
 /// Kafka maps two index files for each partition, of 10 MB by default, and the first write to each makes the kernel
@@ -23,12 +24,15 @@ log.initial.task.delay.ms=86400000";
 /// The long session timeout keeps the controller from fencing a broker that is waiting for a CPU.
 const REPLICATED_PROPERTIES: &str = "\
 controller.listener.names=CONTROLLER
-listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT
+listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,DISTANT:PLAINTEXT
 default.replication.factor=3
 min.insync.replicas=2
 offsets.topic.num.partitions=1
 broker.session.timeout.ms=60000
 log.cleaner.enable=false";
+
+/// A broker's port for distant clients is this plus its id. The cluster has a network namespace of its own.
+const DISTANT_PORTS: usize = 9_000;
 
 pub enum Cluster {
     Single(Kafka),
@@ -108,6 +112,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the addresses through which the measured peer reaches the brokers.
+    pub fn bootstrap_for(&self, spec: &Spec) -> String {
+        if spec.distant { format!("{DISTANT}:{}", DISTANT_PORTS + 1) } else { self.bootstrap() }
+    }
+
     /// Returns the process id of each broker.
     pub fn pids(&self) -> Vec<i32> {
         match self {
@@ -132,10 +141,12 @@ fn format_storage(broker: &Broker, controller_port: u16) {
     };
     let properties = format!(
         "node.id={id}\nprocess.roles={roles}\ncontroller.quorum.voters=1@127.0.0.1:{controller_port}\n\
-         listeners=PLAINTEXT://{LOCAL}:{port}{controller_listener}\nadvertised.listeners=PLAINTEXT://{REMOTE}:{port}\n\
+         listeners=PLAINTEXT://{LOCAL}:{port},DISTANT://{LOCAL}:{distant_port}{controller_listener}\n\
+         advertised.listeners=PLAINTEXT://{REMOTE}:{port},DISTANT://{DISTANT}:{distant_port}\n\
          log.dirs={data}\n{PROPERTIES}\n{REPLICATED_PROPERTIES}\n",
         id = broker.id,
         port = broker.port,
+        distant_port = DISTANT_PORTS + broker.id,
         data = broker.data_path().display()
     );
     let file = broker.write("server.properties", &properties);

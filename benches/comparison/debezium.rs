@@ -149,8 +149,9 @@ fn connector_properties(servers: &Servers, spec: &Spec, slot: &str) -> String {
          transforms.outbox.table.field.event.id=message_id\ntransforms.outbox.table.field.event.key=aggregate_id\n\
          transforms.outbox.table.field.event.payload=payload\n\
          transforms.outbox.table.fields.additional.placement=event_type:header:eventType\n\
-         transforms.outbox.route.by.field=aggregate_type\n",
-        servers.postgres.port
+         transforms.outbox.route.by.field=aggregate_type\nproducer.override.bootstrap.servers={}\n",
+        servers.postgres.port,
+        servers.cluster.bootstrap_for(spec)
     );
     if spec.peer == Peer::DebeziumDefault {
         return required;

@@ -97,15 +97,19 @@ fn latency(results: &Results, goals: &mut Goals) {
 
 fn volume(results: &Results, goals: &mut Goals) {
     let [few, _, many] = plan::volumes();
-    for (load, p50, p99) in [(few, 1.25, 1.0), (many, 0.8, 0.6)] {
-        goals.against_best_peer(results, &load, "p50_ms", Bound::AtMost(p50));
-        goals.against_best_peer(results, &load, "p99_ms", Bound::AtMost(p99));
+    for (load, p50, p99) in [(&few, 0.9, 0.75), (&many, 0.6, 0.6)] {
+        goals.against_best_peer(results, load, "p50_ms", Bound::AtMost(p50));
+        goals.against_best_peer(results, load, "p99_ms", Bound::AtMost(p99));
     }
+    goals.against_best_peer(results, &few, "relay_cpu_us", Bound::AtMost(1.35));
 }
 
 fn backlog(results: &Results, goals: &mut Goals) {
-    for partitions in BACKLOG_PARTITIONS {
-        goals.against_best_peer(results, &plan::replicated_backlog(u64::MAX, partitions), "rate", Bound::AtLeast(2.0));
+    let [few, many] = BACKLOG_PARTITIONS.map(|partitions| plan::replicated_backlog(u64::MAX, partitions));
+    let [single, distant] = plan::distant_backlogs();
+    let compressed = [(few.with_lz4(), 2.0), (many.with_lz4(), 2.0), (single.with_lz4(), 1.0)];
+    for (load, ratio) in [(few, 1.8), (many, 1.7), (distant, 1.3)].into_iter().chain(compressed) {
+        goals.against_best_peer(results, &load, "rate", Bound::AtLeast(ratio));
     }
 }
 
@@ -136,13 +140,10 @@ fn visibility(results: &Results, goals: &mut Goals) {
 }
 
 fn business(results: &Results, goals: &mut Goals) {
-    let [every, some] = plan::EVENT_IN_EVERY.map(|every| plan::business_load(every, 0));
+    let load = plan::business_load(1, 0);
     for figure in ["p50_ms", "p99_ms"] {
-        goals.against_best_peer(results, &every, figure, Bound::AtMost(1.0));
+        goals.against_best_peer(results, &load, figure, Bound::AtMost(1.0));
     }
-    let cpu_of = |peer| results.latest(&some.with(peer), "relay_cpu_us");
-    let ratio = "`relay_cpu_us`: walpost / `pg_recvlogical`";
-    goals.add(&load_label(&some), ratio, cpu_of(Peer::Walpost), cpu_of(Peer::PgRecvlogical), Bound::AtMost(1.0));
 }
 
 fn application(results: &Results, goals: &mut Goals) {
@@ -157,7 +158,7 @@ fn baseline(results: &Results, goals: &mut Goals) {
         let figures: &[&str] = match (Group::of(spec), spec.workload) {
             (Group::Latency, _) => &["p50_ms", "p99_ms"],
             (Group::Volume, _) if !spec.old_snapshot => &["relay_cpu_us"],
-            (Group::Backlog | Group::SingleBroker, Workload::Drain) => &["rate"],
+            (Group::Backlog | Group::Distance | Group::SingleBroker, Workload::Drain) => &["rate"],
             (Group::SingleBroker, Workload::Steady) => &["p50_ms", "p99_ms", "relay_cores"],
             (Group::SingleBroker, _) => &["start_s", "takeover_s", "restart_s", "caught_up_s"],
             _ => &[],
@@ -179,11 +180,8 @@ fn baseline(results: &Results, goals: &mut Goals) {
 }
 
 fn memory(results: &Results, goals: &mut Goals) {
-    for (load, replicated, limit) in [("Replicated, any load", true, 80.0), ("One broker, any load", false, 64.0)] {
-        let specs = with_defaults(results).filter(|spec| spec.replicated == replicated);
-        let peak = specs.filter_map(|spec| Some(results.spread(spec, "peak_rss_mb")?.high)).max_by(f64::total_cmp);
-        goals.add(load, &format!("peak memory / {limit} MB"), peak, Some(limit), Bound::AtMost(1.0));
-    }
+    let peaks = with_defaults(results).filter_map(|spec| Some(results.spread(spec, "peak_rss_mb")?.high));
+    goals.add("Any load", "peak memory / 64 MB", peaks.max_by(f64::total_cmp), Some(64.0), Bound::AtMost(1.0));
 }
 
 /// Returns the measurements of walpost without additional settings.

@@ -86,8 +86,8 @@ fn meets_goal(incident: Incident, own: &Outcome, poller: &Outcome) -> bool {
         | Incident::ImportOn17
         | Incident::Midnight
         | Incident::Analyze
-        | Incident::MissingTopic
-        | Incident::Surge => (poller.tally.longest_delay_s + 2.0, 0),
+        | Incident::MissingTopic => (poller.tally.longest_delay_s + 2.0, 0),
+        Incident::Surge => (poller.tally.longest_delay_s, 0),
         Incident::FrozenBroker => (step_s + 10.0, 0),
         Incident::MistypedEvent | Incident::Replay | Incident::RollingDeploy => (3.0, 0),
         Incident::Failover => (poller.tally.longest_delay_s + 10.0, 5 * EVENTS_PER_SECOND),

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::Command;
@@ -23,9 +23,12 @@ use super::stalls::take_priority;
 pub const LOCAL: &str = "192.0.2.1";
 /// The address through which clients reach those servers with a delay.
 pub const REMOTE: &str = "192.0.2.2";
+/// The address through which clients reach them as if from another region.
+pub const DISTANT: &str = "192.0.2.3";
 
-/// The minimum delay in each direction.
+/// The minimum delays in each direction.
 const DELAY: Duration = Duration::from_millis(1);
+const DISTANT_DELAY: Duration = Duration::from_millis(15);
 /// While packets are in transit, the thread wakes at this interval rather than for each packet, which saves CPU time.
 const TICK: Duration = Duration::from_micros(250);
 
@@ -52,6 +55,7 @@ impl Link {
         ip("link set lo up");
         ip(&format!("address add {LOCAL} peer {REMOTE} dev {DEVICE}"));
         ip(&format!("link set {DEVICE} txqueuelen 10000 up"));
+        ip(&format!("route add {DISTANT} dev {DEVICE}"));
         let closed = Arc::new(AtomicBool::new(false));
         let link = Link { closed: closed.clone() };
         thread::spawn(move || forward(device, &closed));
@@ -102,6 +106,7 @@ fn forward(mut device: File, closed: &AtomicBool) {
     // A real network does not wait for the CPUs of its hosts.
     take_priority();
     let mut in_transit: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
+    let distant: Ipv4Addr = DISTANT.parse().expect("an address");
     let mut buffer = vec![0; OFFLOAD_HEADER + (1 << 16)];
     while !closed.load(Ordering::Relaxed) {
         if in_transit.is_empty() {
@@ -119,9 +124,12 @@ fn forward(mut device: File, closed: &AtomicBool) {
             let packet = &mut buffer[OFFLOAD_HEADER..length];
             let is_ipv4 = packet[0] >> 4 == 4;
             if is_ipv4 {
+                let delay = if packet[16..20] == distant.octets() { DISTANT_DELAY } else { DELAY };
                 // Swapping the source and the destination changes no checksum.
                 packet[12..20].rotate_left(4);
-                in_transit.push_back((Instant::now() + DELAY, buffer[..length].to_vec()));
+                let due = Instant::now() + delay;
+                let place = in_transit.partition_point(|(other, _)| *other <= due);
+                in_transit.insert(place, (due, buffer[..length].to_vec()));
             }
         }
     }

@@ -35,7 +35,10 @@ fn payload(bytes: u64, n: &str) -> String {
 }
 
 fn insert(spec: &Spec, n: &str, from: &str) -> String {
-    let aggregate = if spec.topics == 1 { "'order'".to_owned() } else { format!("'order' || ({n} % {})", spec.topics) };
+    let aggregate = match spec.topics {
+        1 => format!("'{}'", spec.aggregate_type()),
+        many => format!("'order' || ({n} % {many})"),
+    };
     format!(
         "insert into {} (aggregate_type, aggregate_id, event_type, payload) select {aggregate}, \
          'order-' || ({n} * 7919 % {}), 'OrderPlaced', {} {from}",

@@ -45,6 +45,8 @@ pub enum Group {
     Volume,
     /// Backlogs on the replicated cluster
     Backlog,
+    /// Backlogs on the replicated cluster, 30 ms away
+    Distance,
     /// Backlogs with Postgres across the delayed link
     Link,
     /// A backlog and a steady rate across the delayed link, with and without the wait until rows are visible
@@ -62,6 +64,7 @@ pub enum Group {
 impl Group {
     pub fn of(spec: &Spec) -> Group {
         match spec.workload {
+            _ if spec.distant => Group::Distance,
             Workload::Drain if spec.replicated => Group::Backlog,
             _ if spec.replicated && spec.prune_after.is_some() => Group::Volume,
             _ if spec.replicated => Group::Latency,
@@ -115,7 +118,7 @@ fn runs(form: Form, spec: &Spec) -> usize {
 /// The number of partitions only grows, so that each topic is created once.
 fn replicated(form: Form) -> Vec<Vec<Spec>> {
     let is_short = form <= Form::Short;
-    let mut comparisons = Vec::new();
+    let mut comparisons = Vec::from(distant_backlogs().map(|load| with_both_codecs(&load)));
     for partitions in PARTITIONS.into_iter().filter(|count| !is_short || BACKLOG_PARTITIONS.contains(count)) {
         let rates = if is_short { &RATES[..1] } else { &RATES };
         let seconds = if is_short { 10 } else { 30 };
@@ -129,7 +132,8 @@ fn replicated(form: Form) -> Vec<Vec<Spec>> {
             comparisons.push(specs);
         }
         if BACKLOG_PARTITIONS.contains(&partitions) {
-            comparisons.push(all_relays(&replicated_backlog(if is_short { 500_000 } else { 1_000_000 }, partitions)));
+            let rows = if is_short { 500_000 } else { 1_000_000 };
+            comparisons.push(with_both_codecs(&replicated_backlog(rows, partitions)));
         }
     }
     comparisons
@@ -149,9 +153,22 @@ fn all_relays(load: &Spec) -> Vec<Spec> {
     [Peer::Baseline].into_iter().chain(RELAYS).map(of_peer).collect()
 }
 
+/// Debezium compresses its records, so a backlog also shows walpost with the same codec.
+fn with_both_codecs(load: &Spec) -> Vec<Spec> {
+    [vec![load.with_lz4()], all_relays(load)].concat()
+}
+
 /// Returns the same load for another relay. The poller needs no notifications in a backlog.
 pub fn for_relay(load: &Spec, peer: Peer) -> Spec {
-    load.with(if peer.polls() && load.workload == Workload::Drain { Peer::Polling } else { peer })
+    let peer = if peer.polls() && load.workload == Workload::Drain { Peer::Polling } else { peer };
+    let variables = if peer.is_walpost() { load.variables.clone() } else { Vec::new() };
+    Spec { variables, ..load.with(peer) }
+}
+
+/// The backlogs on one partition and on 12.
+pub fn distant_backlogs() -> [Spec; 2] {
+    let distant = |rows| Spec { distant: true, ..replicated_backlog(rows, BACKLOG_PARTITIONS[0]) };
+    [Spec { one_partition: true, ..distant(60_000) }, distant(300_000)]
 }
 
 pub fn replicated_backlog(rows: u64, partitions: u64) -> Spec {

@@ -25,7 +25,9 @@ impl Published {
     /// Adds the results to the file. Experiments with additional variables are not published.
     pub fn update(results: &Results) -> io::Result<Published> {
         let mut lines: Vec<String> = fs::read_to_string(Self::path())?.lines().skip(1).map(str::to_owned).collect();
-        for spec in results.specs().filter(|spec| spec.variables.is_empty() || Group::of(spec) == Group::Visibility) {
+        let is_planned =
+            |spec: &&Spec| spec.variables.is_empty() || spec.has_lz4() || Group::of(spec) == Group::Visibility;
+        for spec in results.specs().filter(is_planned) {
             let key = key(spec);
             lines.retain(|line| !line.starts_with(&key));
             let last = results.all.iter().rfind(|outcome| outcome.spec == *spec).expect("a run of the measurement");

@@ -105,7 +105,7 @@ impl Relay {
                     _ => &mut command,
                 };
                 command.env("DATABASE_URL", servers.peer_url(spec)).env("TABLE", peer.table());
-                command.env("KAFKA_BOOTSTRAP_SERVERS", servers.cluster.bootstrap());
+                command.env("KAFKA_BOOTSTRAP_SERVERS", servers.cluster.bootstrap_for(spec));
                 other(peer, command, None)
             }
             Peer::DebeziumDefault | Peer::DebeziumTuned | Peer::DebeziumBest => {
@@ -210,6 +210,7 @@ impl Relay {
 
 fn run(servers: &Servers, spec: &Spec, slot: &str) -> Walpost {
     let mut run = servers.walpost("run", slot).env("WALPOST_DATABASE_URL", servers.peer_url(spec));
+    run = run.env("WALPOST_BROKERS", servers.cluster.bootstrap_for(spec));
     match spec.peer {
         Peer::Baseline => run = run.installed_at(servers.binaries.baseline.as_ref().expect("a baseline binary")),
         Peer::WalpostProtocol1 => run = run.env("WALPOST_POSTGRES_STREAMING", "false"),

@@ -97,6 +97,8 @@ pub enum Workload {
 /// The size in bytes of the payload that resembles an application's event. Payloads of other sizes consist of padding.
 pub const USUAL_PAYLOAD: u64 = 250;
 
+const COMPRESSION: &str = "WALPOST_KAFKA_COMPRESSION_TYPE";
+
 /// The partitions of each topic on the replicated cluster.
 const REPLICATED_PARTITIONS: u64 = 12;
 
@@ -131,6 +133,12 @@ pub struct Spec {
     /// Kafka has three brokers behind the delayed link, instead of one on loopback.
     #[serde(default)]
     pub replicated: bool,
+    /// The peer's round trip to those brokers takes 30 ms. They stay close to each other.
+    #[serde(default)]
+    pub distant: bool,
+    /// The only topic has one partition.
+    #[serde(default)]
+    pub one_partition: bool,
     /// The peer reaches Postgres across the delayed link, with TLS.
     #[serde(default)]
     pub link: bool,
@@ -165,6 +173,8 @@ impl Spec {
             old_snapshot: false,
             prune_after: None,
             replicated: false,
+            distant: false,
+            one_partition: false,
             link: false,
             producers: 1,
             variables: Vec::new(),
@@ -188,6 +198,15 @@ impl Spec {
         Spec { replicated: true, topics: partitions / REPLICATED_PARTITIONS, ..self }
     }
 
+    /// Lets walpost compress its records as Debezium does.
+    pub fn with_lz4(&self) -> Spec {
+        Spec { variables: vec![(COMPRESSION.to_owned(), "lz4".to_owned())], ..self.clone() }
+    }
+
+    pub fn has_lz4(&self) -> bool {
+        self.variables.iter().any(|(name, _)| name == COMPRESSION)
+    }
+
     /// Returns the same load for another peer.
     pub fn with(&self, peer: Peer) -> Spec {
         Spec { peer, ..self.clone() }
@@ -200,7 +219,7 @@ impl Spec {
 
     /// Returns whether both measurements can read the same backlog.
     pub fn same_backlog(&self, other: &Spec) -> bool {
-        let size = |spec: &Spec| (spec.rows, spec.per_commit, spec.payload, spec.topics, spec.keys);
+        let size = |spec: &Spec| (spec.rows, spec.per_commit, spec.payload, spec.topic_names(), spec.keys);
         // The slots of shards are not copied.
         self.shards == 1
             && other.shards == 1
@@ -208,9 +227,14 @@ impl Spec {
             && size(self) == size(other)
     }
 
+    /// Topics are reused by their names, so one with another number of partitions needs another name.
+    pub fn aggregate_type(&self) -> &'static str {
+        if self.one_partition { "sale" } else { "order" }
+    }
+
     pub fn topic_names(&self) -> Vec<String> {
         match self.topics {
-            1 => vec!["outbox.event.order".to_owned()],
+            1 => vec![format!("outbox.event.{}", self.aggregate_type())],
             many => (0..many).map(|topic| format!("outbox.event.order{topic}")).collect(),
         }
     }
@@ -218,6 +242,7 @@ impl Spec {
     /// Returns the number of partitions of each topic.
     pub fn partitions(&self) -> i32 {
         match self.topics {
+            _ if self.one_partition => 1,
             _ if self.replicated => REPLICATED_PARTITIONS as i32,
             1 => 8,
             _ => 1,
@@ -264,6 +289,9 @@ impl Spec {
         }
         if self.replicated {
             title += &format!(" on {} replicated partitions", self.all_partitions());
+        }
+        if self.distant {
+            title += " 30 ms away";
         }
         if self.link {
             title += " across the link";

@@ -32,7 +32,6 @@ const P50: Figure = ("p50_ms", "p50, ms");
 const P99: Figure = ("p99_ms", "p99, ms");
 const COMMIT_P99: Figure = ("commit_p99_ms", "p99 of the commit alone, ms");
 const RATE: Figure = ("rate", "Rows per second");
-const STEADY_RATE: Figure = ("rate_second_half", "The same in the second half");
 const WAL: Figure = ("wal_bytes", "WAL per event, bytes");
 const POSTGRES_CPU: Figure = ("postgres_cpu_us", "CPU of Postgres per event, µs");
 const COSTS: [Figure; 3] = [
@@ -70,9 +69,15 @@ pub fn load_label(spec: &Spec) -> String {
         _ if spec.per_commit > 1 => format!("{} events/s", integer(spec.rate)),
         _ => format!("{} commits/s", integer(spec.rate)),
     };
-    let partitions = if spec.replicated { format!(", {} partitions", spec.all_partitions()) } else { String::new() };
+    let partitions = match spec.all_partitions() {
+        _ if !spec.replicated => String::new(),
+        1 => ", one partition".to_owned(),
+        count => format!(", {count} partitions"),
+    };
+    let distance = if spec.distant { ", 30 ms away" } else { "" };
+    let codec = if spec.has_lz4() { ", walpost with lz4" } else { "" };
     let snapshot = if spec.old_snapshot { ", beside a long query" } else { "" };
-    format!("{load}{partitions}{snapshot}")
+    format!("{load}{partitions}{distance}{codec}{snapshot}")
 }
 
 /// Returns the median of a figure, and a remark if the measurement is unfit for a comparison.
@@ -162,10 +167,14 @@ fn volume(results: &Results) -> Option<String> {
 }
 
 fn backlog(results: &Results) -> Option<String> {
-    let loads = measured(results, replicated_backlogs())?;
-    let table = by_peer(results, &RELAYS, loads.iter().map(|&load| (load, &[RATE, STEADY_RATE][..])))?;
-    let conditions =
-        format!("The backlog has {} rows, with {} per commit.", integer(loads[0].rows), loads[0].per_commit);
+    let plain = [replicated_backlogs(), plan::distant_backlogs()].concat();
+    let loads = measured(results, plain.into_iter().flat_map(|load| [load.clone(), load.with_lz4()]))?;
+    let table = by_peer(results, &RELAYS, loads.iter().map(|&load| (load, &[RATE][..])))?;
+    let conditions = format!(
+        "The backlog has {} rows, or fewer for the distant brokers, with {} per commit.",
+        integer(loads[0].rows),
+        loads[0].per_commit
+    );
     Some(with_caption(&table, &conditions))
 }
 
