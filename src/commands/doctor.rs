@@ -115,12 +115,15 @@ async fn all_shards_and_tables(settings: &Settings) -> ServerCheckResults {
     all.unwrap_or_default()
 }
 
-/// Returns the failed Postgres checks whose names begin with one of `subjects`.
-pub(super) async fn failures(settings: &Settings, subjects: &[&str]) -> Vec<Diagnosis> {
-    let mut checks = all_shards_and_tables(settings).await.checks;
-    checks.retain(|check| check.outcome == CheckSeverity::Fail);
-    checks.retain(|check| subjects.iter().any(|subject| check.name.starts_with(subject)));
-    checks.into_iter().map(|check| Diagnosis::new(check.saw, check.remedy)).collect()
+/// Returns the failed Postgres checks whose names begin with one of `subjects`, and the checks in `warnings` that warn.
+pub(super) async fn problems(settings: &Settings, subjects: &[&str], warnings: &[&str]) -> Vec<Diagnosis> {
+    let is_wanted = |check: &CheckResult| {
+        let names = if check.outcome == CheckSeverity::Fail { subjects } else { warnings };
+        let is_problem = matches!(check.outcome, CheckSeverity::Fail | CheckSeverity::Warn);
+        is_problem && names.iter().any(|name| check.name.starts_with(name))
+    };
+    let checks = all_shards_and_tables(settings).await.checks;
+    checks.into_iter().filter(is_wanted).map(|check| Diagnosis::new(check.saw, check.remedy)).collect()
 }
 
 /// What one round of Postgres checks examines.

@@ -169,7 +169,7 @@ impl Init<'_, '_> {
 
     /// Notes what an administrator must do before the relay can start.
     async fn check_server(&mut self, settings: &Settings, role: Option<&str>) -> Fallible {
-        self.warnings.extend(doctor::failures(settings, &["server."]).await);
+        self.warnings.extend(doctor::problems(settings, &["server."], &["server.wal_cap"]).await);
         let Some(role) = role else { return Ok(()) };
         let name = quote_ident(role);
         if !server::role_exists(&self.session, role).await? {

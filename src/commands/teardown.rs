@@ -123,7 +123,7 @@ impl TeardownArgs {
                 "nothing to tear down: there is no slot {name}, no checkpoint, and no publication that belongs to this \
                  outbox"
             )?;
-            return remove_update_trigger(client, outbox, &database, out).await;
+            return self.remove_update_trigger(client, outbox, &database, out).await;
         }
         let keep_reason = other_use(client, &database, name).await?.or_else(|| {
             let PublicationFacts { owned, owner, .. } = database.publication.as_ref()?;
@@ -145,7 +145,7 @@ impl TeardownArgs {
             }
         }
         if database.publication.is_some() && keep_reason.is_none() {
-            writeln!(out, "  publication {publication_name}")?;
+            writeln!(out, "  publication {publication_name}, and the trigger that reports updates to it")?;
         }
         if !self.yes {
             out.confirm(name, "tear it down")?;
@@ -177,12 +177,41 @@ impl TeardownArgs {
         } else if let Some(publication) = &database.publication {
             drop_publication(client, publication, out).await?;
         }
-        remove_update_trigger(client, outbox, &database, out).await?;
+        self.remove_update_trigger(client, outbox, &database, out).await?;
         Ok(writeln!(
             out,
-            "kept: the outbox table, and the schema walpost, which other relays and applications may use (to remove \
-             it, run DROP SCHEMA walpost CASCADE)"
+            "kept: the outbox table, the privileges of the relay's role, and the schema walpost, which other relays and \
+             applications may use (to remove it, run DROP SCHEMA walpost CASCADE)"
         )?)
+    }
+
+    /// Removes the trigger that reports updates from the tables that no other outbox serves. It does no harm, so a failure
+    /// only prints the statements.
+    async fn remove_update_trigger(
+        &self,
+        client: &Client,
+        outbox: &Outbox,
+        database: &Inspection,
+        out: &mut Console<'_>,
+    ) -> Fallible {
+        if database.schema != Schema::Usable {
+            return Ok(());
+        }
+        let oids = exposure::outbox_oids(outbox, database.table());
+        for step in update_trigger::removal(client, &outbox.postgres.publication, &oids).await? {
+            match steps::run(client, &step, None).await {
+                Ok(()) => writeln!(out, "{}: dropped", step.title)?,
+                // The relay's role hands back, and rarely owns the table.
+                Err(_) if self.handed_back => {
+                    writeln!(out, "{}: kept, until the table's owner runs `walpost teardown`", step.title)?;
+                }
+                Err(error) => {
+                    let cause = error.source.as_db_error().map_or("the statement failed", |error| error.message());
+                    writeln!(out, "{}: kept ({cause}); its owner can run this:\n{}", step.title, step.script())?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Describes what is lost with the slot.
@@ -213,30 +242,6 @@ impl TeardownArgs {
         }
         let _ = receipts::forget(client, outbox_name, self.keep_mapping).await;
     }
-}
-
-/// Removes the trigger that reports updates from the tables that no other outbox serves. It does no harm, so a failure
-/// only prints the statements.
-async fn remove_update_trigger(
-    client: &Client,
-    outbox: &Outbox,
-    database: &Inspection,
-    out: &mut Console<'_>,
-) -> Fallible {
-    if database.schema != Schema::Usable {
-        return Ok(());
-    }
-    let oids = exposure::outbox_oids(outbox, database.table());
-    for step in update_trigger::removal(client, &outbox.postgres.publication, &oids).await? {
-        match steps::run(client, &step, None).await {
-            Ok(()) => writeln!(out, "{}: dropped", step.title)?,
-            Err(error) => {
-                let cause = error.source.as_db_error().map_or("the statement failed", |error| error.message());
-                writeln!(out, "{}: kept ({cause}); its owner can run this:\n{}", step.title, step.script())?;
-            }
-        }
-    }
-    Ok(())
 }
 
 /// Returns whether nothing is left to tear down.

@@ -153,7 +153,7 @@ impl RecoveryCommand {
         let which = match plan.horizon {
             Some(_) => "written since the last confirmed transaction",
             None if !self.queues(plan).is_empty() => "left by the polling relay",
-            None if self.kind.is_backfill() => "not marked as published",
+            None if self.kind.is_backfill() => "without a published mark",
             None => "all of them",
         };
         let tables = Vec::from_iter(plan.tables().map(|rows| rows.facts.sql()));

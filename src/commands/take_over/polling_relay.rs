@@ -125,7 +125,7 @@ impl PollingRelayArgs {
                 "set --brokers, or kafka.brokers in the configuration file",
             );
         }
-        refuse_if(doctor::failures(outbox, &REQUIRED_CHECKS).await.into_iter().next())?;
+        refuse_if(doctor::problems(outbox, &REQUIRED_CHECKS, &[]).await.into_iter().next())?;
         let mut are_same = true;
         for table in outbox.sample_tables() {
             let name = table.own.name.clone();

@@ -62,6 +62,25 @@ fn a_polling_relay_is_replaced_by_a_role_that_owns_nothing_slow() {
 }
 
 #[test]
+fn a_relay_with_a_cursor_keeps_the_earlier_rows_and_unlimited_wal_is_pointed_out() {
+    let postgres = Postgres::start_major(MAJOR);
+    let outbox = ShortPayloadOutbox::new(&postgres, "note text");
+    outbox.add("1 2");
+    poll(&outbox, "select current_database(), aggregate_id, payload from outbox_messages order by id", &[]);
+    let directory = new_dir("init");
+    let run = |arguments: &str| outbox.walpost(arguments).in_directory(&directory).succeeds(seconds(60)).stdout;
+    let said = run("init --old-relay cursor");
+    for expected in ["2 of 2 records", "max_slot_wal_keep_size = -1", "`walpost setup --accept-gap -c walpost.toml`"] {
+        assert!(said.contains(expected), "{said}");
+    }
+    outbox.sql.execute(&fs::read_to_string(directory.join("walpost.sql")).unwrap());
+    run("setup --accept-gap -c walpost.toml");
+    outbox.add("3");
+    run("run --until-caught-up -c walpost.toml");
+    assert_eq!(outbox.published(), "1 2 3");
+}
+
+#[test]
 fn find_recognizes_the_records_of_a_polling_relay_that_writes_no_message_id() {
     let postgres = Postgres::start_major(MAJOR);
     let outbox = ShortPayloadOutbox::new(&postgres, "published_at timestamptz");
