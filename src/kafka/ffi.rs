@@ -8,6 +8,7 @@ use rdkafka::admin::AdminClient;
 use rdkafka::bindings as native;
 use rdkafka::client::ClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _, ConsumerContext};
+use rdkafka::error::RDKafkaErrorCode as Code;
 use rdkafka::producer::{Producer as _, ProducerContext, ThreadedProducer};
 
 /// A type that owns a librdkafka client.
@@ -69,6 +70,35 @@ impl OwnedPointer<native::rd_kafka_queue_t> {
     pub(crate) unsafe fn poll(&self, timeout: Duration) -> Option<OwnedPointer<native::rd_kafka_event_t>> {
         unsafe {
             OwnedPointer::new(native::rd_kafka_queue_poll(self.ptr(), millis(timeout)), native::rd_kafka_event_destroy)
+        }
+    }
+}
+
+/// Sends an admin request, and blocks until the event with its result has arrived. `send` may set further options. An
+/// error comes with librdkafka's explanation, if there is one.
+///
+/// # Safety
+///
+/// The client must be valid, and the event must be dropped before it.
+pub(crate) unsafe fn admin_request(
+    client: *mut native::rd_kafka_t,
+    operation: native::rd_kafka_admin_op_t,
+    timeout: Duration,
+    send: impl FnOnce(*mut native::rd_kafka_AdminOptions_t, *mut native::rd_kafka_queue_t),
+) -> Result<OwnedPointer<native::rd_kafka_event_t>, (Code, Option<String>)> {
+    // SAFETY: the client outlives everything created here.
+    unsafe {
+        let options = native::rd_kafka_AdminOptions_new(client, operation);
+        let options = OwnedPointer::new(options, native::rd_kafka_AdminOptions_destroy).ok_or((Code::Fail, None))?;
+        let queue = native::rd_kafka_queue_new(client);
+        let queue = OwnedPointer::new(queue, native::rd_kafka_queue_destroy).ok_or((Code::Fail, None))?;
+        native::rd_kafka_AdminOptions_set_request_timeout(options.ptr(), millis(timeout), ptr::null_mut(), 0);
+        send(options.ptr(), queue.ptr());
+        // The request's own timeout also arrives as an event.
+        let event = queue.poll(timeout + Duration::from_secs(1)).ok_or((Code::OperationTimedOut, None))?;
+        match native::rd_kafka_event_error(event.ptr()).into() {
+            Code::NoError => Ok(event),
+            code => Err((code, string(native::rd_kafka_event_error_string(event.ptr())))),
         }
     }
 }

@@ -42,21 +42,13 @@ pub(super) fn create_topics(
             }
             topics.push(topic);
         }
-        let options = native::rd_kafka_AdminOptions_new(client, AdminOp::RD_KAFKA_ADMIN_OP_CREATETOPICS);
-        let options = OwnedPointer::new(options, native::rd_kafka_AdminOptions_destroy).ok_or(Code::Fail)?;
-        let queue =
-            OwnedPointer::new(native::rd_kafka_queue_new(client), native::rd_kafka_queue_destroy).ok_or(Code::Fail)?;
-        native::rd_kafka_AdminOptions_set_request_timeout(options.ptr(), millis(timeout), ptr::null_mut(), 0);
-        native::rd_kafka_AdminOptions_set_operation_timeout(options.ptr(), millis(timeout), ptr::null_mut(), 0);
-        native::rd_kafka_AdminOptions_set_validate_only(options.ptr(), validate_only.into(), ptr::null_mut(), 0);
         let mut pointers = Vec::from_iter(topics.iter().map(OwnedPointer::ptr));
-        native::rd_kafka_CreateTopics(client, pointers.as_mut_ptr(), pointers.len(), options.ptr(), queue.ptr());
-        // The request's own timeout also arrives as an event.
-        let event = queue.poll(timeout + Duration::from_secs(1)).ok_or(Code::OperationTimedOut)?;
-        match native::rd_kafka_event_error(event.ptr()).into() {
-            Code::NoError => {}
-            code => return Err(explained(code, ffi::string(native::rd_kafka_event_error_string(event.ptr())))),
-        }
+        let event = ffi::admin_request(client, AdminOp::RD_KAFKA_ADMIN_OP_CREATETOPICS, timeout, |options, queue| {
+            native::rd_kafka_AdminOptions_set_operation_timeout(options, millis(timeout), ptr::null_mut(), 0);
+            native::rd_kafka_AdminOptions_set_validate_only(options, validate_only.into(), ptr::null_mut(), 0);
+            native::rd_kafka_CreateTopics(client, pointers.as_mut_ptr(), pointers.len(), options, queue);
+        });
+        let event = event.map_err(|(code, explanation)| explained(code, explanation))?;
         let result = native::rd_kafka_event_CreateTopics_result(event.ptr()).as_ref().ok_or(Code::Fail)?;
         let mut count = 0;
         let results = native::rd_kafka_CreateTopics_result_topics(result, &raw mut count);

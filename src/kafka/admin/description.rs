@@ -2,14 +2,13 @@
 //! which the `rdkafka` crate does not wrap.
 
 use std::ffi::CString;
-use std::ptr;
 use std::time::Duration;
 
 use rdkafka::bindings::{self as native, rd_kafka_AclOperation_t as Operation, rd_kafka_admin_op_t as AdminOp};
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::kafka::ffi::{self, OwnedPointer, millis};
+use crate::kafka::ffi::{self, OwnedPointer};
 
 /// Whether a topic exists, and what walpost's principal may do with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,16 +87,13 @@ fn describe<T>(
     unsafe {
         let topics = native::rd_kafka_TopicCollection_of_topic_names(pointers.as_mut_ptr(), pointers.len());
         let topics = OwnedPointer::new(topics, native::rd_kafka_TopicCollection_destroy)?;
-        let options = native::rd_kafka_AdminOptions_new(client, AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS);
-        let options = OwnedPointer::new(options, native::rd_kafka_AdminOptions_destroy)?;
-        let queue = OwnedPointer::new(native::rd_kafka_queue_new(client), native::rd_kafka_queue_destroy)?;
-        native::rd_kafka_AdminOptions_set_request_timeout(options.ptr(), millis(timeout), ptr::null_mut(), 0);
-        let error =
-            native::rd_kafka_AdminOptions_set_include_authorized_operations(options.ptr(), with_operations.into());
-        drop(OwnedPointer::new(error, native::rd_kafka_error_destroy));
-        native::rd_kafka_DescribeTopics(client, topics.ptr(), options.ptr(), queue.ptr());
-        // The request's own timeout also arrives as an event.
-        let event = queue.poll(timeout + Duration::from_secs(1))?;
+        let event = ffi::admin_request(client, AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS, timeout, |options, queue| {
+            let error =
+                native::rd_kafka_AdminOptions_set_include_authorized_operations(options, with_operations.into());
+            drop(OwnedPointer::new(error, native::rd_kafka_error_destroy));
+            native::rd_kafka_DescribeTopics(client, topics.ptr(), options, queue);
+        });
+        let event = event.ok()?;
         let result = native::rd_kafka_event_DescribeTopics_result(event.ptr()).as_ref()?;
         let mut count = 0;
         let described = native::rd_kafka_DescribeTopics_result_topics(result, &raw mut count);

@@ -3,18 +3,16 @@
 
 use std::collections::HashMap;
 use std::ffi::CString;
-use std::ptr;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rdkafka::Offset;
 use rdkafka::bindings::{self as native, rd_kafka_admin_op_t as AdminOp};
-use rdkafka::consumer::Consumer as _;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
 use super::consumer::{Consumer, positions};
 use super::read_back::offsets;
 use super::scanner::{Partition, TIMEOUT};
-use crate::kafka::ffi::{self, OwnedPointer, millis};
+use crate::kafka::ffi::{self, AsNativeClient as _, OwnedPointer};
 use crate::kafka::refusal::code_of;
 
 /// Where a group stands in some partitions.
@@ -51,11 +49,14 @@ pub(super) fn state(consumer: &Consumer, group: &str, partitions: &[(&str, i32)]
 /// A group that does not exist has no members.
 fn members(consumer: &Consumer, group: &CString) -> Result<usize, Code> {
     let mut names = [group.as_ptr()];
-    // SAFETY: the request copies the name, and the result belongs to the event.
+    let client = consumer.native();
+    // SAFETY: the client outlives the event, the request copies the name, and the result belongs to the event.
     unsafe {
-        let event = request(consumer, AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS, |client, options, queue| {
+        let operation = AdminOp::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS;
+        let event = ffi::admin_request(client, operation, TIMEOUT, |options, queue| {
             native::rd_kafka_DescribeConsumerGroups(client, names.as_mut_ptr(), names.len(), options, queue);
-        })?;
+        });
+        let event = event.map_err(|(code, _)| code)?;
         let mut count = 0;
         let groups = native::rd_kafka_DescribeConsumerGroups_result_groups(event.ptr(), &raw mut count);
         if count == 0 {
@@ -76,14 +77,16 @@ fn committed_offsets(
 ) -> Result<HashMap<Partition, i64>, Code> {
     let list = positions(partitions.iter().map(|&(topic, number)| (topic, number, Offset::Invalid)));
     let list = list.map_err(|error| code_of(&error))?;
-    // SAFETY: the request copies its arguments, and the result belongs to the event.
+    let client = consumer.native();
+    // SAFETY: the client outlives the event, the request copies its arguments, and the result belongs to the event.
     unsafe {
         let wanted = native::rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), list.ptr());
         let wanted = OwnedPointer::new(wanted, native::rd_kafka_ListConsumerGroupOffsets_destroy).ok_or(Code::Fail)?;
-        let event =
-            request(consumer, AdminOp::RD_KAFKA_ADMIN_OP_LISTCONSUMERGROUPOFFSETS, |client, options, queue| {
-                native::rd_kafka_ListConsumerGroupOffsets(client, [wanted.ptr()].as_mut_ptr(), 1, options, queue);
-            })?;
+        let operation = AdminOp::RD_KAFKA_ADMIN_OP_LISTCONSUMERGROUPOFFSETS;
+        let event = ffi::admin_request(client, operation, TIMEOUT, |options, queue| {
+            native::rd_kafka_ListConsumerGroupOffsets(client, [wanted.ptr()].as_mut_ptr(), 1, options, queue);
+        });
+        let event = event.map_err(|(code, _)| code)?;
         let mut count = 0;
         let groups = native::rd_kafka_ListConsumerGroupOffsets_result_groups(event.ptr(), &raw mut count);
         if count == 0 {
@@ -99,32 +102,6 @@ fn committed_offsets(
             }
         }
         Ok(committed)
-    }
-}
-
-/// Sends an admin request, and waits for the event with its result.
-///
-/// # Safety
-///
-/// The event must be dropped before the consumer.
-unsafe fn request(
-    consumer: &Consumer,
-    operation: AdminOp,
-    send: impl FnOnce(*mut native::rd_kafka_t, *const native::rd_kafka_AdminOptions_t, *mut native::rd_kafka_queue_t),
-) -> Result<OwnedPointer<native::rd_kafka_event_t>, Code> {
-    let client = consumer.client().native_ptr();
-    // SAFETY: the client outlives everything created here.
-    unsafe {
-        let options = native::rd_kafka_AdminOptions_new(client, operation);
-        let options = OwnedPointer::new(options, native::rd_kafka_AdminOptions_destroy).ok_or(Code::Fail)?;
-        let queue = native::rd_kafka_queue_new(client);
-        let queue = OwnedPointer::new(queue, native::rd_kafka_queue_destroy).ok_or(Code::Fail)?;
-        native::rd_kafka_AdminOptions_set_request_timeout(options.ptr(), millis(TIMEOUT), ptr::null_mut(), 0);
-        send(client, options.ptr(), queue.ptr());
-        // The request's own timeout also arrives as an event.
-        let event = queue.poll(TIMEOUT + Duration::from_secs(1)).ok_or(Code::OperationTimedOut)?;
-        succeeded(native::rd_kafka_event_error(event.ptr()))?;
-        Ok(event)
     }
 }
 
