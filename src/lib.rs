@@ -33,6 +33,7 @@ pub mod units;
 mod printable;
 mod files;
 mod subprocess;
+mod transfer;
 #[macro_use]
 mod sql;
 pub mod names;

@@ -13,12 +13,13 @@ use super::Status;
 use crate::config::{Http, Secret, SecretFileError};
 use crate::diagnosis::ErrorChainText as _;
 use crate::files::{TLS_BYTES_MAX, read_limited};
+use crate::transfer;
 
 /// A relay normally responds within a millisecond, so one that takes this long is considered hung.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A larger response cannot be from a relay.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const ANSWER_BYTES_MAX: u64 = 4 << 20;
 
 /// libcurl's `CURLE_SSL_PINNEDPUBKEYNOTMATCH`, for which the crate has no predicate.
 const OTHER_KEY: u32 = 90;
@@ -146,16 +147,7 @@ fn get(
         headers.append(&format!("Authorization: Bearer {}", token.expose()))?;
         curl.http_headers(headers)?;
     }
-    let mut body = Vec::new();
-    let mut transfer = curl.transfer();
-    transfer.write_function(|bytes| {
-        body.extend_from_slice(bytes);
-        // A short write ends the transfer.
-        Ok(if body.len() <= ANSWER_BYTES_MAX { bytes.len() } else { 0 })
-    })?;
-    transfer.perform()?;
-    drop(transfer);
-    Ok((curl.response_code()?, body))
+    transfer::perform(curl, ANSWER_BYTES_MAX)
 }
 
 /// Returns the digest of a certificate's public key, in the form that curl expects.

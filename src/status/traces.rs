@@ -19,6 +19,7 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 use crate::config::Secret;
+use crate::transfer;
 
 /// The timeout of each export, including the final one at shutdown.
 const EXPORT_WITHIN: Duration = Duration::from_secs(5);
@@ -116,15 +117,7 @@ impl HttpClient for CurlClient {
             headers.append(&format!("{name}: {}", value.to_str()?))?;
         }
         easy.http_headers(headers)?;
-        let mut body = Vec::new();
-        {
-            let mut transfer = easy.transfer();
-            transfer.write_function(|bytes| {
-                body.extend_from_slice(bytes);
-                Ok(bytes.len())
-            })?;
-            transfer.perform()?;
-        }
-        Ok(Response::builder().status(u16::try_from(easy.response_code()?)?).body(Bytes::from(body))?)
+        let (status, body) = transfer::perform(&mut easy, u64::MAX)?;
+        Ok(Response::builder().status(u16::try_from(status)?).body(Bytes::from(body))?)
     }
 }

@@ -9,6 +9,7 @@ use super::{AccessToken, format};
 use crate::config::OidcClient;
 use crate::diagnosis::Diagnosis;
 use crate::files::SECRET_BYTES_MAX;
+use crate::transfer;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -39,14 +40,5 @@ fn post(client: &OidcClient) -> Result<(u32, Vec<u8>), curl::Error> {
     // librdkafka does not encode the scope either, so a user may have encoded it already.
     let scope = client.scope.as_ref().map_or_else(String::new, |scope| format!("&scope={scope}"));
     curl.post_fields_copy(format!("grant_type=client_credentials{scope}").as_bytes())?;
-    let mut body = Vec::new();
-    let mut transfer = curl.transfer();
-    transfer.write_function(|data| {
-        body.extend_from_slice(data);
-        // A short count aborts the transfer.
-        Ok(if body.len() as u64 > SECRET_BYTES_MAX { 0 } else { data.len() })
-    })?;
-    transfer.perform()?;
-    drop(transfer);
-    Ok((curl.response_code()?, body))
+    transfer::perform(&mut curl, SECRET_BYTES_MAX)
 }

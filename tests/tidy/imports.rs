@@ -4,8 +4,8 @@
 use crate::{RepositoryFile, assert_no_violations, code_lines, files, production_code, words};
 
 /// The layers, lowest first. A module belongs to the last layer whose path it begins with.
-const LAYERS: &str = "injected_bug test_channel diagnosis units printable files subprocess sql names config token \
-                      pgoutput message postgres kafka status failure background shutdown connect \
+const LAYERS: &str = "injected_bug test_channel diagnosis units printable files subprocess transfer sql names \
+                      config token pgoutput message postgres kafka status failure background shutdown connect \
                       database database::encoding database::catalog database::state database::rows database::slot_admin \
                       parking stream \
                       features features::evidence features::republish features::shards features::scheduled \

@@ -19,6 +19,7 @@ use super::variable;
 use crate::config::redact;
 use crate::diagnosis::{Diagnosis, ErrorChainText as _};
 use crate::files::{SECRET_BYTES_MAX, SETTINGS_BYTES_MAX, read_text};
+use crate::transfer;
 use crate::units::human_bytes;
 
 /// The timeout is short, because the instance metadata service does not respond outside of EC2.
@@ -104,7 +105,6 @@ impl HttpSend for CredentialIo {
 fn send(request: &Request<Bytes>, ca_bundle: Option<&str>) -> std::result::Result<(u32, Vec<u8>), curl::Error> {
     let mut curl = Easy::new();
     let mut headers = List::new();
-    let mut body = Vec::new();
     curl.url(&request.uri().to_string())?;
     curl.connect_timeout(CONNECT_TIMEOUT)?;
     curl.timeout(REQUEST_TIMEOUT)?;
@@ -124,15 +124,7 @@ fn send(request: &Request<Bytes>, ca_bundle: Option<&str>) -> std::result::Resul
         headers.append(&format!("{name}: {}", String::from_utf8_lossy(value.as_bytes())))?;
     }
     curl.http_headers(headers)?;
-    let mut transfer = curl.transfer();
-    transfer.write_function(|data| {
-        body.extend_from_slice(data);
-        // A short count aborts the transfer.
-        Ok(if body.len() as u64 > SECRET_BYTES_MAX { 0 } else { data.len() })
-    })?;
-    transfer.perform()?;
-    drop(transfer);
-    Ok((curl.response_code()?, body))
+    transfer::perform(&mut curl, SECRET_BYTES_MAX)
 }
 
 /// Profiles that assume a role or use single sign-on need these functions.
