@@ -2,6 +2,8 @@
 
 use std::error::Error;
 
+use openssl::error::ErrorStack;
+
 /// A problem and its remedy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}{}{remedy}", if remedy.is_empty() { "" } else { "; " })]
@@ -43,6 +45,12 @@ impl<E: Error> ErrorChainText for E {
         }
         text
     }
+}
+
+/// Returns the root cause, which is the first of the errors that OpenSSL has stacked.
+pub(crate) fn first_reason(error: &ErrorStack) -> String {
+    let reason = error.errors().first().and_then(|error| error.reason().map(str::to_owned));
+    reason.unwrap_or_else(|| error.to_string())
 }
 
 #[cfg(test)]

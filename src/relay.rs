@@ -414,7 +414,7 @@ impl Relay {
     /// Reports a lost or failed connection. Returns the pause before the next attempt.
     fn reconnect(&mut self, label: &'static str, error: String, state: State, why: Diagnosis) -> Duration {
         self.telemetry.metrics.retry(Target::Postgres, label);
-        self.telemetry.connected(Target::Postgres, ConnectionStatus { connected: Some(false), error: Some(error) });
+        self.telemetry.connected(Target::Postgres, ConnectionStatus::failed(error));
         self.telemetry.set_state(state, why.reason, why.remedy);
         if self.outbox.is_development { DEVELOPMENT_RETRY } else { self.backoff.next().unwrap_or(RETRY_DELAY_MAX) }
     }

@@ -84,6 +84,14 @@ pub fn counted(count: u64, one: &str) -> String {
     format!("{} {one}{end}", human_count(count))
 }
 
+/// Lists the first `shown` items and counts the others, as in `a, b and 3 more`.
+pub(crate) fn list_first(items: impl ExactSizeIterator<Item: fmt::Display>, shown: usize) -> String {
+    let more = items.len().saturating_sub(shown);
+    let named: Vec<String> = items.take(shown).map(|item| item.to_string()).collect();
+    let named = named.join(", ");
+    if more == 0 { named } else { format!("{named} and {more} more") }
+}
+
 /// Formats a size, as in `1.5 MiB` or `512 B`.
 pub fn human_bytes(bytes: u64) -> String {
     let mut value = bytes as f64;

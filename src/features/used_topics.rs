@@ -16,6 +16,7 @@ use crate::kafka::placement::{GrownTopic, Placements};
 use crate::kafka::refusal::ALLOW_SINGLE_REPLICA;
 use crate::postgres::{Client, QueryError};
 use crate::status::{Telemetry, WarningKind};
+use crate::units::list_first;
 
 /// The interval at which the placements of other shards are loaded.
 const LOAD_EVERY: Duration = Duration::from_secs(60);
@@ -103,7 +104,5 @@ pub(crate) fn single_replica(topics: &[Arc<str>]) -> Option<Diagnosis> {
 
 /// Lists the first of several topics, and counts the others.
 pub(crate) fn some_of(topics: impl ExactSizeIterator<Item: Display>) -> String {
-    let more = topics.len().saturating_sub(SHOWN);
-    let shown = Vec::from_iter(topics.take(SHOWN).map(|topic| topic.to_string())).join(", ");
-    if more == 0 { shown } else { format!("{shown} and {more} more") }
+    list_first(topics, SHOWN)
 }

@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_openssl::SslStream;
 
 use crate::config::{Secret, redact};
+use crate::diagnosis::first_reason;
 use crate::files::{TLS_BYTES_MAX, read_limited, system_ca_bundle};
 
 /// The values of libpq's `sslmode`, from weakest to strongest.
@@ -239,12 +240,6 @@ fn default_file(home: Option<&Path>, name: &str) -> Option<PathBuf> {
 
 fn unusable(what: &'static str, path: &Path) -> impl FnOnce(ErrorStack) -> TlsError {
     move |error| TlsError::File { what, path: path.to_owned(), cause: first_reason(&error) }
-}
-
-/// Returns the root cause, which is the first of the errors that OpenSSL has stacked.
-fn first_reason(error: &ErrorStack) -> String {
-    let reason = error.errors().first().and_then(|error| error.reason().map(str::to_owned));
-    reason.unwrap_or_else(|| error.to_string())
 }
 
 fn read(what: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {

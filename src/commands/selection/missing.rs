@@ -10,6 +10,7 @@ use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::pruned_rows::PrunedRows;
 use crate::message::outbox::{Field, Mapping};
 use crate::postgres::Client;
+use crate::units::list_first;
 
 const NAMED_MAX: usize = 100;
 
@@ -107,11 +108,9 @@ impl Missing {
         let keys = self.keys.iter().map(|key| format!("--key {key:?}"));
         let message_ids = self.message_ids.iter().map(|id| format!("--message-id {id:?}"));
         let options = Vec::from_iter(keys.chain(message_ids).chain(self.others));
-        let (shown, rest) = options.split_at(options.len().min(NAMED_MAX));
         let mut reasons = Vec::new();
-        if !shown.is_empty() {
-            let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-            reasons.push(format!("the selection has no {noun} for {}{more}", shown.join(", ")));
+        if !options.is_empty() {
+            reasons.push(format!("the selection has no {noun} for {}", list_first(options.iter(), NAMED_MAX)));
         }
         reasons.extend(self.pruned);
         if reasons.is_empty() {

@@ -13,6 +13,7 @@ use tokio::net::TcpStream;
 use tokio_openssl::SslStream;
 
 use crate::config::Http;
+use crate::diagnosis::first_reason;
 use crate::files::{TLS_BYTES_MAX, read_limited};
 
 /// The reasons why `http.tls_certificate` and `http.tls_key` cannot be used.
@@ -101,10 +102,4 @@ fn context(certificate: &Path, key: &Path) -> Result<SslContext, TlsFileError> {
     acceptor.set_private_key(&private).map_err(|error| of_key(first_reason(&error)))?;
     acceptor.check_private_key().map_err(|error| of_key(first_reason(&error)))?;
     Ok(acceptor.build().into_context())
-}
-
-/// Returns the root cause, which is the first of the errors that OpenSSL has stacked.
-fn first_reason(error: &ErrorStack) -> String {
-    let reason = error.errors().first().and_then(|error| error.reason().map(str::to_owned));
-    reason.unwrap_or_else(|| error.to_string())
 }

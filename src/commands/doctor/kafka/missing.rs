@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::commands::doctor::CheckResult;
 use crate::config::{Settings, TopicsCreate};
-use crate::units::counted;
+use crate::units::{counted, list_first};
 
 const NAME: &str = "kafka.topics";
 const NAMED_MAX: usize = 10;
@@ -16,9 +16,8 @@ pub(super) fn of_rows(settings: &Settings, existing: &[Arc<str>], in_use: &BTree
     if missing.is_empty() {
         return None;
     }
-    let (named, rest) = missing.split_at(missing.len().min(NAMED_MAX));
-    let rest = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-    let saw = format!("topics of recent rows do not exist, or are hidden by the ACLs: {}{rest}", named.join(", "));
+    let named = list_first(missing.iter(), NAMED_MAX);
+    let saw = format!("topics of recent rows do not exist, or are hidden by the ACLs: {named}");
     Some(check(settings, saw))
 }
 

@@ -8,16 +8,14 @@ use serde_json::{Value, json};
 use super::old_records::{Pair, kind};
 use super::{Findings, cloudevents};
 use crate::commands::doctor::rows::TableSample;
-use crate::config::{Partitioner, Table};
+use crate::config::Table;
 use crate::diagnosis::Diagnosis;
+use crate::features::predecessor::continuity::compare::PARTITIONERS;
 use crate::features::predecessor::poller::matching::{STORE_WHOLE_VALUE, is_same_header};
 use crate::message::outbox::{EscapedText, Field, QuotedBytes, last_part};
 use crate::message::router::partition::hash;
 use crate::names::quote_ident;
 use crate::units::counted;
-
-const PARTITIONERS: [(Partitioner, &str); 3] =
-    [(Partitioner::Murmur2, "murmur2"), (Partitioner::Crc32, "crc32"), (Partitioner::Fnv1a, "fnv1a")];
 
 pub(super) fn compare(sample: &TableSample, pairs: &[Pair<'_>], findings: &mut Findings) {
     if pairs.is_empty() {

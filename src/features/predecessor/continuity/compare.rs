@@ -14,7 +14,7 @@ use crate::units::counted;
 
 /// The minimum number of keys for a conclusion. Fewer keys could be test messages, or match a partitioner by chance.
 const KEYS_MIN: usize = 5;
-const PARTITIONERS: [(Partitioner, &str); 3] =
+pub(crate) const PARTITIONERS: [(Partitioner, &str); 3] =
     [(Partitioner::Murmur2, "murmur2"), (Partitioner::Crc32, "crc32"), (Partitioner::Fnv1a, "fnv1a")];
 const SCHEMA: &[u8] = br#"{"schema":"#;
 const OVERTAKES: &str =
