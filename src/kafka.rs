@@ -2,7 +2,7 @@
 //! back for each. Deliveries of different partitions can arrive in any order.
 //!
 //! ```text
-//!  sink/        ordering, retries, deduplication and the pool; it calls `client`, and receives through `mailbox`
+//!  sink/        ordering, retries and deduplication; it calls `client`, and receives through `mailbox`
 //!  librdkafka/  the default producer
 //!  direct/      the producer that sends all ready partitions of a broker in one request
 //!  reading/     the read-back, and the consumers of commands

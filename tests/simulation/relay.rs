@@ -252,7 +252,7 @@ impl RelayProcess {
                 SessionEnd::Failed(error @ SessionError::OtherHistory(_)) => {
                     state.violated(format!("relay {number} sees a change of history that did not happen: {error}"))
                 }
-                SessionEnd::SwitchesProtocol(ProtocolSwitchRequest::FallBack { cause, .. }) => {
+                SessionEnd::SwitchesProtocol(ProtocolSwitchRequest::FallBack(cause)) => {
                     state.check_fallback(number, epoch, cause)
                 }
                 SessionEnd::PublicationChanged { .. } => {

@@ -30,18 +30,9 @@ impl PgoutputMode {
 #[derive(Clone, Debug)]
 pub enum ProtocolSwitchRequest {
     /// The relay changes to [`PgoutputMode::Fallback`].
-    FallBack { until: Lsn, cause: FallbackCause },
+    FallBack(FallbackCause),
     /// The relay returns to [`PgoutputMode::Streaming`].
     Resume,
-}
-
-impl ProtocolSwitchRequest {
-    pub(super) fn fallback_until(&self) -> Option<Lsn> {
-        match self {
-            ProtocolSwitchRequest::FallBack { until, .. } => Some(*until),
-            ProtocolSwitchRequest::Resume => None,
-        }
-    }
 }
 
 /// The reason why a streamed transaction must be read with protocol version 1.

@@ -27,9 +27,8 @@ impl<S: Transport> Session<'_, S> {
              publishing that way until a large transaction has ended: {cause}"
         );
         self.telemetry.metrics.streamed("fallback");
-        let until = self.stream.received().max(self.read_state.read_to);
-        let request = ProtocolSwitchRequest::FallBack { until, cause };
-        self.fallback_until = request.fallback_until();
+        self.fallback_until = Some(self.stream.received().max(self.read_state.read_to));
+        let request = ProtocolSwitchRequest::FallBack(cause);
         self.read_state.end(Ending::Switch { request, deadline: now + DELIVER_WITHIN });
     }
 
