@@ -97,7 +97,7 @@ fn fields(literal: &[u8], open: u8, close: u8) -> Option<Fields> {
         }
     }
     fields.push(field);
-    (!is_quoted).then_some(fields)
+    if is_quoted { None } else { Some(fields) }
 }
 
 #[cfg(test)]

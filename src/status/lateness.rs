@@ -127,7 +127,7 @@ impl SilenceWatch {
         let sent_ms = unix_ms(now).saturating_sub((longest + Duration::from_millis(500)).as_millis() as u64);
         let pause = self.pause?;
         let silence = Silence { from_ms: pause.from_ms.max(sent_ms), ..pause };
-        (silence.length() > LATE_AFTER).then_some(silence)
+        if silence.length() > LATE_AFTER { Some(silence) } else { None }
     }
 }
 

@@ -102,8 +102,8 @@ impl EventReport {
             other_records: other_records.collect(),
             groups: event.groups.clone(),
             parked_id: event.parked_id,
-            reason: (!reason.is_empty()).then_some(reason),
-            remedy: (!remedy.is_empty()).then_some(remedy),
+            reason: if reason.is_empty() { None } else { Some(reason) },
+            remedy: if remedy.is_empty() { None } else { Some(remedy) },
         }
     }
 

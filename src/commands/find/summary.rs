@@ -40,7 +40,7 @@ pub(super) fn count(settings: &Settings, args: &FindArgs, found: &mut Findings, 
     let topics = match reader::connect(settings, &found.relay, TIMEOUT) {
         Ok(kafka) => {
             let reader = RecordReader::new(&kafka, args.max_records);
-            let wanted = found.seeks_deleted_events(args).then(|| found.wanted());
+            let wanted = if found.seeks_deleted_events(args) { Some(found.wanted()) } else { None };
             let room = EVENTS_MAX.saturating_sub(ledger.len());
             Comparison { settings, args, found, reader, wanted, room }.all_topics(ledger)
         }
@@ -136,8 +136,8 @@ impl Comparison<'_> {
             // A replay may be the only record of a period in which the event was not created.
             let is_evidence = !is_replay(record, settings) || created_ms.is_some() || !found.criteria.has_period();
             let identity = if id.is_some() { fingerprint.identity } else { Fingerprint::of_place(record) };
-            let delay_ms =
-                created_ms.filter(|_| found.has_send_times).zip(arrival_ms).map(|(from, until)| until - from);
+            let measured_from_ms = if found.has_send_times { created_ms } else { None };
+            let delay_ms = measured_from_ms.zip(arrival_ms).map(|(from, until)| until - from);
             ledger.add_deleted(DeletedEvent { identity, delay_ms, is_evidence });
         })
     }

@@ -78,7 +78,10 @@ pub(crate) async fn queue_length(client: &Client, facts: &TableFacts, row_filter
 
 /// Returns a condition that a relay has marked a row. The mark with which an application cancels a row does not count.
 fn is_marked_as_published(table: &Table, facts: &TableFacts, mapping: &Mapping) -> Option<String> {
-    let mark = mapping.mark().filter(|_| !row_moves::new_rows_are_marked(facts))?;
+    let mark = mapping.mark()?;
+    if row_moves::new_rows_are_marked(facts) {
+        return None;
+    }
     Some(format!("({} IS NOT NULL AND NOT ({}))", mark.value, DueRule::is_cancelled(table, facts, mapping)))
 }
 

@@ -45,7 +45,10 @@ pub(super) fn access(client: &Client<impl ClientContext>, topic: &str, timeout: 
             // The operations are read as numbers, because a newer broker may know more of them.
             let mut count = 0;
             let granted = native::rd_kafka_TopicDescription_authorized_operations(topic, &raw mut count).cast::<u32>();
-            let granted = (!granted.is_null() && count > 0).then(|| std::slice::from_raw_parts(granted, count))?;
+            if granted.is_null() || count == 0 {
+                return None;
+            }
+            let granted = std::slice::from_raw_parts(granted, count);
             let may = |operation: Operation| granted.contains(&(operation as u32));
             Some(TopicAccess::Exists(TopicPermissions {
                 write: may(Operation::RD_KAFKA_ACL_OPERATION_WRITE),

@@ -39,8 +39,11 @@ impl AdminClient {
                 partitions
             }
         };
-        let grown =
-            (key_partitions < partitions).then(|| GrownTopic { name: name.clone(), key_partitions, partitions });
+        let grown = if key_partitions < partitions {
+            Some(GrownTopic { name: name.clone(), key_partitions, partitions })
+        } else {
+            None
+        };
         placements.set_problems(name, grown, lacks_replicas);
         Ok(TopicInfo { key_partitions, ..info })
     }

@@ -121,7 +121,8 @@ impl Mapping {
                 let is_candidate = suggests(field, &column.name) && self.could_hold(field, column, relation, table);
                 if is_candidate && !self.is_used(index, relation, table) && self.is_new(field, index, column, table) {
                     let created = self.column(Field::CreatedAt);
-                    let due = (field == Field::AvailableAt).then(|| DueColumn::new(index, created, columns));
+                    let due =
+                        if field == Field::AvailableAt { Some(DueColumn::new(index, created, columns)) } else { None };
                     undecided.push(UndecidedColumn { field, name: column.name.clone(), index, due });
                 }
             }
