@@ -160,8 +160,9 @@ impl<'a> Recovery<'a> {
             rows.begin(&mut reader, false).await?;
             let mut source = rows.open(&mut publisher, &mut reader, None).await?;
             publisher.count(&mut source, &mut reader).await.map_err(replication_failed)?;
-            reader.end().await.map_err(replication_failed)?;
+            reader.release().await.map_err(replication_failed)?;
         }
+        reader.end().await.map_err(replication_failed)?;
         Ok(publisher.tally)
     }
 

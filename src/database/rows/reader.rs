@@ -4,10 +4,11 @@
 //! same [`Row`]s. That connection can also create a slot in the transaction that then reads. The snapshot is therefore
 //! exactly the slot's consistent point, and no second session has to keep it open.
 //!
-//! A cursor fetches a thousand rows at a time, and they are read from the socket one by one, so memory use is bounded
-//! by the largest row.
+//! Rows are read from the socket one by one, so memory use is bounded by the largest row. Several fetches are requested
+//! ahead, and TCP holds the server back. The reader does not wait for a statement such as `BEGIN` or `SET LOCAL`,
+//! because the next statement fails if that one has failed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,20 +21,26 @@ use crate::pgoutput::{Relation, Row, Value};
 use crate::postgres::Connector;
 use crate::postgres::connect_error::ConnectError;
 use crate::postgres::error::ConnectionFailure;
-use crate::postgres::replication::connection::Connection;
+use crate::postgres::replication::connection::{Connection, SentQuery};
 use crate::postgres::replication::protocol::{self, ProtocolError};
 use crate::sql::fill;
 use crate::units::Lsn;
 
 const FETCH_ROWS: usize = 1_000;
+/// The number of fetches that are in flight after the first one has returned a full set of rows.
+const FETCHES_AHEAD: usize = 16;
 const CURSOR: &str = "walpost_rows";
 
-/// Reads one table, in one transaction at a time. It must be dropped after an error.
+/// Reads one table, in one transaction at a time. It must be dropped after an error. No row of a cursor may be read
+/// after another query.
 pub struct TableReader {
     connection: Connection,
     /// The id of the server process, so that it can be terminated.
     pid: Option<i32>,
     cursor: Option<Cursor>,
+    is_in_transaction: bool,
+    /// The last `ROLLBACK`, unless its answer was read.
+    rollback: Option<SentQuery>,
     /// The rows that the cursors of this transaction return with those of a table, by its OID.
     merged: BTreeMap<u32, MergedRows>,
     /// The number of rows that the server has sent on this connection.
@@ -44,6 +51,8 @@ pub struct TableReader {
 struct Cursor {
     relation: Arc<Relation>,
     state: FetchState,
+    /// The fetches in flight, beginning with the current one.
+    fetches: VecDeque<SentQuery>,
     /// The number of rows that were received from the current fetch.
     taken: usize,
 }
@@ -84,12 +93,20 @@ impl TableReader {
     }
 
     async fn over(mut connection: Connection) -> Result<TableReader, ConnectError> {
-        let _ = connection.simple_query("SET client_connection_check_interval = '2s'").await;
+        connection.send_query("SET client_connection_check_interval = '2s'").await?;
         // Only a query starts the timer for that check, not a replication command. The timer then keeps running.
         let rows = connection.simple_query("SELECT pg_backend_pid()").await?;
         let pid = rows.into_iter().flatten().next().flatten();
         let pid = pid.and_then(|pid| pid.parse().ok());
-        Ok(TableReader { connection, pid, cursor: None, merged: BTreeMap::new(), rows_read: 0 })
+        Ok(TableReader {
+            connection,
+            pid,
+            cursor: None,
+            is_in_transaction: false,
+            rollback: None,
+            merged: BTreeMap::new(),
+            rows_read: 0,
+        })
     }
 
     /// Returns the id of the server process.
@@ -101,7 +118,8 @@ impl TableReader {
     /// if row security would hide rows.
     pub async fn begin(&mut self) -> Result<(), ConnectError> {
         let begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL row_security = off";
-        self.connection.simple_query(begin).await.map(|_| ())
+        (self.is_in_transaction, self.rollback) = (true, None);
+        self.connection.send_query(begin).await.map(drop)
     }
 
     /// Begins a transaction, and takes its snapshot at once. This allows [`TableReader::unlock`].
@@ -116,11 +134,21 @@ impl TableReader {
         self.connection.simple_query("ROLLBACK TO unlocked").await.map(drop)
     }
 
-    /// Ends the transaction.
-    pub async fn end(&mut self) -> Result<(), ConnectError> {
+    /// Ends the transaction, if there is one, without waiting for the server. [`TableReader::end`] waits.
+    pub(crate) async fn release(&mut self) -> Result<(), ConnectError> {
         self.cursor = None;
         self.merged.clear();
-        self.connection.simple_query("ROLLBACK").await.map(|_| ())
+        if std::mem::take(&mut self.is_in_transaction) {
+            self.rollback = Some(self.connection.send_query("ROLLBACK").await?);
+        }
+        Ok(())
+    }
+
+    /// Ends the transaction.
+    pub async fn end(&mut self) -> Result<(), ConnectError> {
+        self.release().await?;
+        let Some(rollback) = self.rollback.take() else { return Ok(()) };
+        self.connection.answer(rollback, "ROLLBACK").await.map(drop)
     }
 
     /// Adds rows to every later cursor that this transaction opens on a table.
@@ -200,25 +228,37 @@ impl TableReader {
     pub(crate) async fn rewind(&mut self) -> Result<(), ConnectError> {
         self.connection.simple_query(&format!("MOVE ABSOLUTE 0 IN {CURSOR}")).await?;
         if let Some(cursor) = self.cursor.take() {
-            self.begin_pass(cursor.relation);
+            self.cursor = Some(self.begin_pass(cursor.relation).await?);
         }
         Ok(())
     }
 
-    fn begin_pass(&mut self, relation: Arc<Relation>) {
+    /// Requests the first rows.
+    async fn begin_pass(&mut self, relation: Arc<Relation>) -> Result<Cursor, ConnectError> {
         if let Some(merged) = self.merged.get_mut(&relation.oid) {
             merged.rewind();
         }
-        self.cursor = Some(Cursor { relation, state: FetchState::Idle, taken: 0 });
+        let fetches = VecDeque::from([send_fetch(&mut self.connection).await?]);
+        Ok(Cursor { relation, state: FetchState::Fetching, fetches, taken: 0 })
     }
 
     /// Locks a table with its partitions, and only then takes the snapshot if the transaction has none, because a table
     /// that is rewritten after a snapshot looks empty in it. Returns false if the name now belongs to another table.
     pub(crate) async fn lock(&mut self, table: &TableFacts) -> Result<bool, ConnectError> {
-        let name = table.sql();
-        self.connection.simple_query(&format!("LOCK TABLE {name} IN ACCESS SHARE MODE")).await?;
-        let is_same = format!("SELECT 1 WHERE {}::regclass = {}::oid", quote_literal(&name), table.oid);
-        Ok(!self.connection.simple_query(&is_same).await?.is_empty())
+        let query = self.connection.send_query(&lock_sql(table)).await?;
+        self.has_locked(query, table).await
+    }
+
+    /// Like [`TableReader::lock`], but also verifies that `select` could be opened, and leaves the result to
+    /// [`TableReader::has_locked`]. The transaction can be released before that.
+    pub(crate) async fn request_check(&mut self, table: &TableFacts, select: &str) -> Result<SentQuery, ConnectError> {
+        self.connection
+            .send_query(&format!("{}; DECLARE {CURSOR} NO SCROLL CURSOR FOR {select}", lock_sql(table)))
+            .await
+    }
+
+    pub(crate) async fn has_locked(&mut self, query: SentQuery, table: &TableFacts) -> Result<bool, ConnectError> {
+        Ok(!self.connection.answer(query, &format!("opening the table {}", table.sql())).await?.is_empty())
     }
 
     /// Sets whether the transaction's next cursors avoid reading the whole table. The planner overestimates the cost of
@@ -227,21 +267,23 @@ impl TableReader {
         let scans = if is_preferred { "off" } else { "DEFAULT" };
         let settings =
             format!("SET LOCAL enable_seqscan = {scans}; SET LOCAL jit = off; SET LOCAL cursor_tuple_fraction = 1");
-        self.connection.simple_query(&settings).await.map(drop)
+        self.connection.send_query(&settings).await.map(drop)
     }
 
     /// Limits the time for which this connection waits for a lock in the current transaction.
     pub(crate) async fn limit_lock_waits(&mut self) -> Result<(), ConnectError> {
-        self.connection.simple_query("SET LOCAL lock_timeout = '2s'").await.map(drop)
+        self.connection.send_query("SET LOCAL lock_timeout = '2s'").await.map(drop)
     }
 
     async fn declare(&mut self, scroll: &str, select: &str, relation: Arc<Relation>) -> Result<(), ConnectError> {
         if self.cursor.take().is_some() {
-            self.connection.simple_query(&format!("CLOSE {CURSOR}")).await?;
+            self.connection.send_query(&format!("CLOSE {CURSOR}")).await?;
         }
         let declare = format!("DECLARE {CURSOR} {scroll} CURSOR FOR {select}");
-        self.connection.simple_query(&declare).await?;
-        self.begin_pass(relation);
+        let declared = self.connection.send_query(&declare).await?;
+        let cursor = self.begin_pass(relation).await?;
+        self.connection.answer(declared, &declare).await?;
+        self.cursor = Some(cursor);
         Ok(())
     }
 
@@ -261,8 +303,10 @@ impl TableReader {
             return Ok(());
         };
         (cursor.state, cursor.taken) = (FetchState::Fetching, 0);
-        let sent = self.connection.send_query(&format!("FETCH FORWARD {FETCH_ROWS} FROM {CURSOR}")).await;
-        sent.map_err(|failure| self.reading(failure))
+        while cursor.fetches.len() < FETCHES_AHEAD {
+            cursor.fetches.push_back(send_fetch(&mut self.connection).await?);
+        }
+        Ok(())
     }
 
     /// Returns the next row of the current fetch, or `None` at its end. This is cancel safe.
@@ -278,7 +322,7 @@ impl TableReader {
                 cursor.state = FetchState::Ended;
                 break;
             }
-            let body = self.connection.data_row().await;
+            let body = self.connection.data_row(cursor.fetches[0]).await;
             match body.and_then(|body| body.map(|body| table_row(body, &cursor.relation)).transpose()) {
                 Ok(Some(row)) => {
                     cursor.taken += 1;
@@ -287,7 +331,10 @@ impl TableReader {
                     merged.hold(row);
                 }
                 Ok(None) if cursor.taken < FETCH_ROWS => cursor.state = FetchState::Ending,
-                Ok(None) => cursor.state = FetchState::Idle,
+                Ok(None) => {
+                    cursor.fetches.pop_front();
+                    cursor.state = FetchState::Idle;
+                }
                 Err(failure) => return Err(self.reading(failure)),
             }
         }
@@ -299,6 +346,17 @@ impl TableReader {
         let name = table.map_or(String::new(), |relation| format!(" of {}.{}", relation.schema, relation.name));
         self.connection.failed(&format!("reading the rows{name}"), failure)
     }
+}
+
+async fn send_fetch(connection: &mut Connection) -> Result<SentQuery, ConnectError> {
+    connection.send_query(&format!("FETCH FORWARD {FETCH_ROWS} FROM {CURSOR}")).await
+}
+
+/// Returns statements that lock a table, and return a row if its name still belongs to it.
+fn lock_sql(table: &TableFacts) -> String {
+    let name = table.sql();
+    let is_same = format!("{}::regclass = {}::oid", quote_literal(&name), table.oid);
+    format!("LOCK TABLE {name} IN ACCESS SHARE MODE; SELECT 1 WHERE {is_same}")
 }
 
 fn table_row(body: Bytes, relation: &Arc<Relation>) -> Result<TableRow, ConnectionFailure> {

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::try_join;
 use tokio::time::Instant;
 
 use super::new_slot::{Snapshots, wait_for_previous_relay};
@@ -162,9 +163,7 @@ impl Recovery<'_> {
                         progress.complete(&self.control, &rows.facts, publisher.tally.rows > rows_before).await?;
                     }
                 }
-                if snapshots != Snapshots::OfEachTable {
-                    reader.end().await.map_err(replication_failed)?;
-                }
+                reader.end().await.map_err(replication_failed)?;
                 let Some(progress) = progress.as_mut().filter(|_| !rewritten.is_empty()) else { break };
                 snapshots = self.drain_again(plan, progress, &mut reader, rewrites).await?;
                 publisher.load_parked(&self.control, self.parked_store(plan), None).await?;
@@ -197,12 +196,7 @@ impl Recovery<'_> {
         let mut is_intact = true;
         match snapshots {
             Snapshots::OfTheSlot => {}
-            Snapshots::OfEachTable => {
-                rows.begin(reader, self.limits_lock_waits()).await?;
-                if plan.slot != SlotHandling::Leave {
-                    self.wait_for_standby(plan).await?;
-                }
-            }
+            Snapshots::OfEachTable => rows.begin(reader, self.limits_lock_waits()).await?,
             Snapshots::BeforeLookups(files) => {
                 rows.lock(reader, self.limits_lock_waits()).await?;
                 let now = selection::storage(&self.control, rows.facts.oid).await?;
@@ -214,14 +208,21 @@ impl Recovery<'_> {
             self.require_rows(rows, None).await?;
             if rows.order_warning.is_some() { self.require_known_order(rows).await } else { Ok(()) }
         };
-        if is_intact && self.tolerate(&rows.table, &rows.facts, checks.await)?.is_some() {
+        let opening = async {
+            if !is_intact || self.tolerate(&rows.table, &rows.facts, checks.await)?.is_none() {
+                return Ok(None);
+            }
             rows.note_shortcut(&self.control).await?;
-            let mut source = rows.open(publisher, reader, None).await?;
+            rows.open(publisher, reader, None).await.map(Some)
+        };
+        let needs_standby = *snapshots == Snapshots::OfEachTable && plan.slot != SlotHandling::Leave;
+        let standby = async { if needs_standby { self.wait_for_standby(plan).await } else { Ok(()) } };
+        if let ((), Some(mut source)) = try_join(standby, opening).await? {
             publisher.publish(&mut source, reader, sink).await?;
         }
         match snapshots {
             Snapshots::OfTheSlot => {}
-            Snapshots::OfEachTable => reader.end().await.map_err(replication_failed)?,
+            Snapshots::OfEachTable => reader.release().await.map_err(replication_failed)?,
             Snapshots::BeforeLookups(_) => reader.unlock().await.map_err(replication_failed)?,
         }
         Ok(is_intact)

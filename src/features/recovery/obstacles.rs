@@ -20,6 +20,8 @@ use crate::units::Lsn;
 
 /// A lock that ends within this time is no obstacle.
 const LOCK_PATIENCE: Duration = Duration::from_secs(1);
+/// The requests for this many tables fit into the socket's buffer while the server waits for a lock.
+const CHECKS_AHEAD: usize = 20;
 
 /// The tables that this attempt does not read, by OID.
 pub(super) type Obstacles = BTreeMap<u32, (LastRowWatch, Failure)>;
@@ -80,17 +82,22 @@ impl Recovery<'_> {
     /// Finds the obstacles of `tables`, which must be known before the slot is dropped.
     pub(super) async fn screen(&self, plan: &RecoveryPlan, tables: &[&TableRowSelection]) -> Fallible {
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
-        for rows in tables {
-            let checked = async {
-                rows.check(&mut reader, self.kind.relay().is_some()).await?;
-                self.require_rows(rows, None).await?;
-                self.require_no_history(rows).await?;
-                self.require_known_order(rows).await
-            };
-            if self.tolerate(&rows.table, &rows.facts, checked.await)?.is_none() {
-                reader.end().await.map_err(replication_failed)?;
+        for tables in tables.chunks(CHECKS_AHEAD) {
+            let mut requests = Vec::new();
+            for rows in tables {
+                requests.push((rows, rows.request_check(&mut reader, self.kind.relay().is_some()).await?));
+            }
+            for (rows, request) in requests {
+                let checked = async {
+                    rows.check(&mut reader, request).await?;
+                    self.require_rows(rows, None).await?;
+                    self.require_no_history(rows).await?;
+                    self.require_known_order(rows).await
+                };
+                self.tolerate(&rows.table, &rows.facts, checked.await)?;
             }
         }
+        reader.end().await.map_err(replication_failed)?;
         self.require_a_table(&plan.tables)
     }
 

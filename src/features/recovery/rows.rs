@@ -33,6 +33,7 @@ use crate::names::quote_ident;
 use crate::parking::gaps::{Gap, GapDetails};
 use crate::parking::messages::recognition::ParkedRows;
 use crate::pgoutput::Relation;
+use crate::postgres::replication::connection::SentQuery;
 use crate::postgres::{Client, ConnectError, ErrorKind, grants_command, query};
 use crate::units::counted;
 
@@ -84,8 +85,12 @@ impl TableRowSelection {
         if is_impatient {
             reader.limit_lock_waits().await.map_err(replication_failed)?;
         }
+        self.wait_for_lock(reader.lock(&self.facts)).await
+    }
+
+    async fn wait_for_lock(&self, lock: impl Future<Output = Result<bool, ConnectError>>) -> Fallible {
         let name = self.facts.sql();
-        let is_same = log_lock_wait(&name, reader.lock(&self.facts)).await.map_err(|error| self.unreadable(error))?;
+        let is_same = log_lock_wait(&name, lock).await.map_err(|error| self.unreadable(error))?;
         if is_same { Ok(()) } else { try_again(format!("table {name} was replaced")) }
     }
 
@@ -95,12 +100,21 @@ impl TableRowSelection {
         self.lock(reader, is_impatient).await
     }
 
+    /// Sends the transaction whose result [`TableRowSelection::check`] reads.
+    pub(super) async fn request_check(&self, reader: &mut TableReader, is_impatient: bool) -> Fallible<SentQuery> {
+        reader.begin().await.map_err(replication_failed)?;
+        if is_impatient {
+            reader.limit_lock_waits().await.map_err(replication_failed)?;
+        }
+        let request = reader.request_check(&self.facts, &self.select).await.map_err(replication_failed)?;
+        reader.release().await.map_err(replication_failed)?;
+        Ok(request)
+    }
+
     /// Fails if the settings or the privileges do not allow these rows to be published. This reads no row.
-    pub(super) async fn check(&self, reader: &mut TableReader, is_impatient: bool) -> Fallible {
+    pub(super) async fn check(&self, reader: &mut TableReader, request: SentQuery) -> Fallible {
         self.validate()?;
-        self.begin(reader, is_impatient).await?;
-        reader.open(&self.select, self.relation.clone()).await.map_err(|error| self.unreadable(error))?;
-        reader.end().await.map_err(replication_failed)
+        self.wait_for_lock(reader.has_locked(request, &self.facts)).await
     }
 
     /// Opens the reader's cursor on these rows, after [`TableRowSelection::lock`]. If they are a gap, `streamed` are the

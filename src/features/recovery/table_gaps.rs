@@ -179,7 +179,9 @@ impl<'a> Recovery<'a> {
         let shared = SharedFacts::read(&self.control, self.outbox).await?;
         let rows = self.table_rows(inspected, database, range, Occasion::Gap(gap), joined, &shared).await?;
         let mut reader = TableReader::connect(&self.connector, RECOVER).await.map_err(replication_failed)?;
-        rows.check(&mut reader, true).await?;
+        let request = rows.request_check(&mut reader, true).await?;
+        rows.check(&mut reader, request).await?;
+        reader.end().await.map_err(replication_failed)?;
         self.require_no_history(&rows).await?;
         if !matches!(range, RowRange::All | RowRange::AtRisk(_)) {
             let conditions = range.conditions(&rows.table, &rows.facts, &rows.mapping);

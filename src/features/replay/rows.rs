@@ -6,6 +6,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::future::try_join;
+
 use super::{Doubt, KeyEnds, ReplayLayout, Summary};
 use crate::database::catalog::TableFacts;
 use crate::database::rows::selection::{self, RowSelection};
@@ -102,8 +104,9 @@ impl Pages<'_> {
             return Ok(None);
         }
         let selection = query::read(self.client, WHAT);
-        selection.batch(&format!("MOVE ABSOLUTE {} IN {cursor}", self.place)).await?;
-        let page: Vec<SelectedRow> = selection.all(&format!("FETCH FORWARD {PAGE_ROWS} FROM {cursor}"), &[]).await?;
+        let position = format!("MOVE ABSOLUTE {} IN {cursor}", self.place);
+        let fetch = format!("FETCH FORWARD {PAGE_ROWS} FROM {cursor}");
+        let ((), page) = try_join(selection.batch(&position), selection.all::<SelectedRow>(&fetch, &[])).await?;
         self.place += page.len() as u64;
         Ok((!page.is_empty()).then_some(page))
     }

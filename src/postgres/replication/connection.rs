@@ -32,6 +32,8 @@ const ROOM_BYTES_MIN: usize = 8 * 1024;
 /// The timeout for IDENTIFY_SYSTEM and START_REPLICATION, neither of which waits for anything on the server.
 const COMMAND_WITHIN: Duration = Duration::from_secs(30);
 
+type TextRows = Vec<Vec<Option<String>>>;
+
 /// The result of IDENTIFY_SYSTEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SystemIdentity {
@@ -50,6 +52,10 @@ pub struct Connection {
     identity: ConnectionErrorContext,
     options: PgoutputOptions,
 }
+
+/// A query that has been sent. Reading its answer discards the answers to all earlier queries, including their errors.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SentQuery(u64);
 
 /// The details of a connection that its error messages name.
 struct ConnectionErrorContext {
@@ -82,19 +88,24 @@ impl Connection {
 
     /// Runs SQL or a replication command, and returns the rows of all its statements as text. There is no timeout. The
     /// connection remains usable after an error from the server.
-    pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, ConnectError> {
+    pub async fn simple_query(&mut self, sql: &str) -> Result<TextRows, ConnectError> {
         self.wire.query(sql).await.map_err(|failure| self.identity.failed(sql, failure))
     }
 
-    /// Sends a query, all of whose rows must then be read with [`Connection::data_row`]. This is not cancel-safe.
-    pub(crate) async fn send_query(&mut self, sql: &str) -> Result<(), ConnectionFailure> {
-        self.wire.send("sending a query", |out| frontend::query(sql, out)).await
+    /// Sends a query without waiting for its answer, or for those to earlier queries. This is not cancel-safe.
+    pub(crate) async fn send_query(&mut self, sql: &str) -> Result<SentQuery, ConnectError> {
+        self.wire.send_query(sql).await.map_err(|failure| self.identity.failed(sql, failure))
     }
 
-    /// Returns the body of the next DataRow, which may have any size that Postgres allows, or None at the end of the
-    /// query. This is cancel-safe.
-    pub(crate) async fn data_row(&mut self) -> Result<Option<Bytes>, ConnectionFailure> {
-        self.wire.data_row(MESSAGE_BYTES_MAX, "reading the rows of a query").await
+    /// Returns the rows of a query as text. An error names `operation`.
+    pub(crate) async fn answer(&mut self, query: SentQuery, operation: &str) -> Result<TextRows, ConnectError> {
+        self.wire.answer(query).await.map_err(|failure| self.identity.failed(operation, failure))
+    }
+
+    /// Returns the body of a query's next DataRow, which may have any size that Postgres allows, or None at its end.
+    /// This is cancel-safe.
+    pub(crate) async fn data_row(&mut self, query: SentQuery) -> Result<Option<Bytes>, ConnectionFailure> {
+        self.wire.data_row(query, MESSAGE_BYTES_MAX, "reading the rows of a query").await
     }
 
     /// Builds the error for an operation that failed on this connection.
@@ -192,7 +203,7 @@ impl ConnectionErrorContext {
     }
 }
 
-fn identity(rows: Vec<Vec<Option<String>>>) -> Result<SystemIdentity, ConnectionFailure> {
+fn identity(rows: TextRows) -> Result<SystemIdentity, ConnectionFailure> {
     let mut columns = rows.into_iter().next().unwrap_or_default().into_iter();
     let mut next = || columns.next().flatten();
     let parsed = (|| {
@@ -215,7 +226,8 @@ impl SessionHandshake for ReplicationLogin<'_> {
     type Session = Connection;
 
     async fn begin(&self, socket: Socket, entry: &LoginParameters<'_>) -> Result<Connection, ConnectionFailure> {
-        let mut wire = MessageSocket { socket, buffer: BytesMut::new(), parameters: HashMap::new(), failure: None };
+        let (buffer, parameters) = (BytesMut::new(), HashMap::new());
+        let mut wire = MessageSocket { socket, buffer, parameters, failure: None, sent: 0, answered: 0 };
         log_in(&mut wire, entry, self.application_name, self.replicates).await?;
         entry.check_attrs(|name| wire.parameters.get(name).cloned())?;
         let identity = ConnectionErrorContext {
@@ -242,6 +254,9 @@ pub(crate) struct MessageSocket {
     failure: Option<ConnectionFailure>,
     buffer: BytesMut,
     parameters: HashMap<String, String>,
+    /// The numbers of queries that were sent, and whose answers were read to the end.
+    sent: u64,
+    answered: u64,
 }
 
 impl MessageSocket {
@@ -301,22 +316,40 @@ impl MessageSocket {
         Ok(())
     }
 
-    async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>, ConnectionFailure> {
-        const DURING: &str = "waiting for the answer to a command";
-        self.send(DURING, |out| frontend::query(sql, out)).await?;
+    async fn query(&mut self, sql: &str) -> Result<TextRows, ConnectionFailure> {
+        let query = self.send_query(sql).await?;
+        self.answer(query).await
+    }
+
+    async fn send_query(&mut self, sql: &str) -> Result<SentQuery, ConnectionFailure> {
+        self.send("sending a command", |out| frontend::query(sql, out)).await?;
+        self.sent += 1;
+        Ok(SentQuery(self.sent - 1))
+    }
+
+    async fn answer(&mut self, query: SentQuery) -> Result<TextRows, ConnectionFailure> {
         let mut rows = Vec::new();
-        while let Some(row) = self.data_row(ANSWER_BYTES_MAX, DURING).await? {
+        while let Some(row) = self.data_row(query, ANSWER_BYTES_MAX, "waiting for the answer to a command").await? {
             rows.push(protocol::data_row(&row)?);
         }
         Ok(rows)
     }
 
-    async fn data_row(&mut self, bytes_max: usize, during: &'static str) -> Result<Option<Bytes>, ConnectionFailure> {
+    async fn data_row(
+        &mut self,
+        SentQuery(number): SentQuery,
+        bytes_max: usize,
+        during: &'static str,
+    ) -> Result<Option<Bytes>, ConnectionFailure> {
+        if self.answered > number {
+            return Err(ProtocolError::Other("the answer to a query was already discarded".into()).into());
+        }
         loop {
-            let message = self.message_up_to(bytes_max, during).await?;
+            let is_wanted = self.answered == number;
+            let message = self.message_up_to(if is_wanted { bytes_max } else { MESSAGE_BYTES_MAX }, during).await?;
             match message.tag {
-                b'D' => return Ok(Some(message.body)),
-                b'T' | b'C' | b'I' => {}
+                b'D' if is_wanted => return Ok(Some(message.body)),
+                b'D' | b'T' | b'C' | b'I' => {}
                 b'E' => {
                     let error = ServerError::parse(&message.body);
                     if matches!(error.severity.as_str(), "FATAL" | "PANIC") {
@@ -324,7 +357,13 @@ impl MessageSocket {
                     }
                     self.failure = Some(ConnectionFailure::server(error));
                 }
-                b'Z' => return self.failure.take().map_or(Ok(None), Err),
+                b'Z' => {
+                    self.answered += 1;
+                    let failure = self.failure.take();
+                    if is_wanted {
+                        return failure.map_or(Ok(None), Err);
+                    }
+                }
                 _ => return Err(unexpected(message, "among the rows of a query")),
             }
         }
