@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio_postgres::Statement;
-use tokio_postgres::types::Type;
+use futures_util::future::{TryFutureExt as _, try_join};
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Row, Statement};
 
 use super::SqlError;
 
@@ -18,16 +19,24 @@ pub struct Client {
 }
 
 impl Client {
-    /// Prepares a statement at its second use, so that a command which runs it once needs no additional round trip.
-    pub(super) async fn prepared(&self, text: &str, types: &[Type]) -> Result<Option<Statement>, SqlError> {
+    /// Prepares a statement beside its second use. Like every other statement, it is sent at the first poll.
+    pub(super) async fn query_recurring(
+        &self,
+        text: &str,
+        params: &[(&(dyn ToSql + Sync), Type)],
+    ) -> Result<Vec<Row>, SqlError> {
+        let (values, types): (Vec<_>, Vec<_>) = params.iter().cloned().unzip();
         let known = self.recurring().get(text).cloned();
-        let statement = match known {
-            None => None,
-            Some(None) => Some(self.driver.prepare_typed(text, types).await?),
-            Some(prepared) => return Ok(prepared),
+        let (rows, prepared) = match known {
+            None => (self.driver.query_typed(text, params).await?, None),
+            Some(None) => {
+                let preparing = self.driver.prepare_typed(text, &types).map_ok(Some);
+                try_join(self.driver.query_typed(text, params), preparing).await?
+            }
+            Some(Some(prepared)) => return self.driver.query(&prepared, &values).await,
         };
-        self.recurring().insert(text.to_owned(), statement.clone());
-        Ok(statement)
+        self.recurring().insert(text.to_owned(), prepared);
+        Ok(rows)
     }
 
     fn recurring(&self) -> MutexGuard<'_, HashMap<String, Option<Statement>>> {

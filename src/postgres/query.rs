@@ -4,6 +4,9 @@
 //! ```text
 //!  let (epoch, lsn): (i64, Lsn) = query::read(client, "the checkpoint").one(statement, &[&slot]).await?;
 //! ```
+//!
+//! A statement is sent when its future is first polled. Statements that are joined therefore share one round trip, and
+//! the server runs them in the order of the arguments.
 
 use std::error::Error;
 use std::pin::pin;
@@ -12,6 +15,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::TryStreamExt as _;
+use futures_util::future::{join_all, join3};
 use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 use tokio_postgres::types::{FromSql, FromSqlOwned, IsNull, ToSql, Type, to_sql_checked};
@@ -22,6 +26,8 @@ use crate::diagnosis::Diagnosis;
 use crate::units::Lsn;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of items for which [`pipelined`] has statements in flight.
+const PIPELINED_ITEMS: usize = 100;
 
 /// The reason why a result could not be converted.
 type QueryErrorCause = Box<dyn Error + Send + Sync>;
@@ -99,6 +105,17 @@ pub(crate) async fn within<T>(statement: impl Future<Output = Result<T, QueryErr
     tokio::time::timeout(TIMEOUT, statement).await.unwrap_or(Err(QueryError::TimedOut))
 }
 
+/// Does `work` for many items at once, so that their statements share round trips. The results have the order of the
+/// items. The statements interleave, so neither the caller nor `work` may hold a [`Transaction`].
+pub(crate) async fn pipelined<'a, T, F: Future>(items: &'a [T], work: impl Fn(&'a T) -> F) -> Vec<F::Output> {
+    let mut results = Vec::new();
+    for items in items.chunks(PIPELINED_ITEMS) {
+        let futures: Vec<F> = items.iter().map(&work).collect();
+        results.extend(join_all(futures).await);
+    }
+    results
+}
+
 /// Runs statements on a client, and reports a failure as "could not `operation` `what`".
 #[derive(Clone, Copy)]
 pub(crate) struct ErrorLabelingClient<'c, 'a> {
@@ -151,11 +168,8 @@ impl<'c> ErrorLabelingClient<'c, '_> {
 
     async fn rows(self, statement: &str, params: Params<'_>) -> Result<Vec<Row>, SqlError> {
         if self.is_recurring {
-            let (values, types): (Vec<_>, Vec<_>) = typed(params).into_iter().unzip();
             // The box keeps this future small, which is part of almost every other.
-            if let Some(prepared) = Box::pin(self.client.prepared(statement, &types)).await? {
-                return Box::pin(self.client.query(&prepared, &values)).await;
-            }
+            return Box::pin(self.client.query_recurring(statement, &typed(params))).await;
         }
         self.client.query_typed(statement, &typed(params)).await
     }
@@ -178,7 +192,7 @@ impl<'c> ErrorLabelingClient<'c, '_> {
     }
 
     /// Runs [`ErrorLabelingClient::one`] in a read-only transaction with `settings` (`SET LOCAL ...`). The client
-    /// must not be in a transaction.
+    /// must not be in a transaction. The whole transaction is sent at once, so no other statement can get into it.
     pub(crate) async fn one_with<T: FromRow>(
         self,
         settings: &str,
@@ -196,10 +210,9 @@ impl<'c> ErrorLabelingClient<'c, '_> {
         sql: &str,
         params: Params<'_>,
     ) -> Result<Vec<T>, QueryError> {
-        let transaction = self.begin(&format!("SET TRANSACTION READ ONLY; {settings}")).await?;
-        let rows = self.all(sql, params).await?;
-        transaction.roll_back().await.map_err(|source| self.failed(source))?;
-        Ok(rows)
+        let opening = Transaction::opening(&format!("SET TRANSACTION READ ONLY; {settings}"));
+        let (begun, rows, ended) = join3(self.batch(&opening), self.all(sql, params), self.batch("ROLLBACK")).await;
+        begun.and(rows).and_then(|rows| ended.map(|()| rows))
     }
 
     /// Like [`ErrorLabelingClient::all_with`], but passes each row to `visit` as it arrives, and keeps none.

@@ -22,8 +22,17 @@ impl<'a> Transaction<'a> {
     /// Begins a transaction, and runs `first_statements` in the same round trip. The client must not be in a transaction.
     pub async fn begin(client: &'a Client, first_statements: &str) -> Result<Transaction<'a>, SqlError> {
         let transaction = Transaction { client, is_open: true };
-        client.batch_execute(&format!("BEGIN; {IDLE_TIMEOUT}; {first_statements}")).await?;
+        client.batch_execute(&Transaction::opening(first_statements)).await?;
         Ok(transaction)
+    }
+
+    /// Runs a whole transaction in one round trip. The statements may end with a comment.
+    pub(crate) async fn run(client: &Client, statements: &str) -> Result<(), SqlError> {
+        Transaction { client, is_open: true }.commit_with(&format!("{}\n", Transaction::opening(statements))).await
+    }
+
+    pub(super) fn opening(first_statements: &str) -> String {
+        format!("BEGIN; {IDLE_TIMEOUT}; {first_statements}")
     }
 
     pub async fn commit(self) -> Result<(), SqlError> {

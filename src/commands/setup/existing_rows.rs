@@ -3,7 +3,7 @@
 
 use super::Setup;
 use crate::config::{Settings, Table};
-use crate::database::catalog::columns;
+use crate::database::catalog::{self, columns};
 use crate::database::slot_admin::refuse_if;
 use crate::database::state::definition::{self, DefinitionWriter};
 use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
@@ -12,23 +12,28 @@ use crate::diagnosis::ErrorChainText as _;
 use crate::failure::Fallible;
 use crate::features::predecessor::continuity;
 use crate::features::predecessor::poller::unmarked_rows;
+use crate::names::TablePattern;
+use crate::postgres::{Client, query};
+
+/// Returns a note if the interval could not be begun.
+async fn store_table(client: &Client, table: &Table) -> Fallible<Option<String>> {
+    let lookup = catalog::table(client, &TablePattern::parse(&table.own.name)?.literal()).await?;
+    let Some(facts) = lookup.found() else { return Ok(None) };
+    let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
+    refuse_if(definition::store(client, table, facts, DefinitionWriter::Setup).await?)?;
+    let Err(error) = interval::begin(client, table, facts, &mapping).await else { return Ok(None) };
+    Ok(Some(format!("walpost will record each published row of {} for cleanup: {}", facts.sql(), error.text())))
+}
 
 impl Setup<'_> {
-    /// Stores the table's definition, and begins its interval. Streaming does not need the interval, so a failure to
+    /// Stores the tables' definitions, and begins their intervals. Streaming does not need an interval, so a failure to
     /// begin it is only printed.
-    pub(super) async fn finish_table(&mut self, table: &Table) -> Fallible {
-        let Some(facts) = self.find_table(table).await? else { return Ok(()) };
-        let Ok(mapping) = columns::mapping(table, &facts) else { return Ok(()) };
+    pub(super) async fn store_tables(&mut self, tables: &[Table]) -> Fallible {
         let client = self.client;
-        let out = &mut self.out;
-        refuse_if(definition::store(client, table, &facts, DefinitionWriter::Setup).await?)?;
-        if let Err(error) = interval::begin(client, table, &facts, &mapping).await {
-            writeln!(
-                out,
-                "note: walpost will record each published row of {} for cleanup: {}",
-                facts.sql(),
-                error.text()
-            )?;
+        for note in query::pipelined(tables, |table| store_table(client, table)).await {
+            if let Some(note) = note? {
+                writeln!(self.out, "note: {note}")?;
+            }
         }
         Ok(())
     }

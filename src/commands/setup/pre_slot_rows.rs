@@ -10,6 +10,7 @@ use crate::database::state::pre_slot_rows::{self, SlotCreationSnapshot};
 use crate::failure::Fallible;
 use crate::features::recovery::pre_slot_rows::PreSlotRows;
 use crate::features::recovery::{new_tables, pre_slot_rows as search};
+use crate::postgres::query;
 use crate::relay::first_start::{self, Verdict};
 
 impl Setup<'_> {
@@ -21,17 +22,17 @@ impl Setup<'_> {
         }
         let estimate = SlotCreationSnapshot::of_existing_slot(self.client, &outbox.postgres).await?;
         let Some(snapshot) = created_in.or(estimate) else { return Ok(()) };
-        for table in self.served_tables(outbox).await? {
-            pre_slot_rows::note(self.client, &outbox.postgres.slot, table.facts.oid, &snapshot).await?;
-        }
-        Ok(())
+        let (client, slot, tables) = (self.client, &outbox.postgres.slot, self.served_tables(outbox).await?);
+        let noted = query::pipelined(&tables, |table| pre_slot_rows::note(client, slot, table.facts.oid, &snapshot));
+        Ok(noted.await.into_iter().collect::<Result<(), _>>()?)
     }
 
     /// Stores how many rows each table had in the snapshot in which a slot was created.
     pub(super) async fn count_pre_slot_rows(&self, outbox: &Outbox, snapshot: SlotCreationSnapshot) -> Fallible {
         let mut note = FirstStartNote::default();
-        for table in self.served_tables(outbox).await? {
-            let rows = search::count_all(self.client, &table.facts, &snapshot).await;
+        let tables = self.served_tables(outbox).await?;
+        let counts = query::pipelined(&tables, |table| search::count_all(self.client, &table.facts, &snapshot)).await;
+        for (table, rows) in tables.iter().zip(counts) {
             if rows != Some(0) {
                 note.rows.insert(table.facts.oid, rows);
             }

@@ -196,7 +196,7 @@ impl Setup<'_> {
                 self.run_step(step, follow.map(|follow| FingerprintUpdate { alone: is_new, ..follow })).await?;
                 // For a new slot, the caller does this with the slot's own snapshot.
                 if is_new && follows {
-                    self.finish_table(table).await?;
+                    self.store_tables(std::slice::from_ref(table)).await?;
                     self.save_pre_slot_rows(table, &SlotCreationSnapshot::now(client).await?).await?;
                 }
             }
@@ -215,9 +215,7 @@ impl Setup<'_> {
     /// Stores the definitions and the settings, and lets the waiting tables join. `watches` must be older than the list.
     pub(super) async fn finish_tables(&mut self, outbox: &Outbox, watches: &Watches) -> Fallible {
         let client = self.client;
-        for table in &self.wanted_tables(outbox, watches.last_run.is_some()) {
-            self.finish_table(table).await?;
-        }
+        self.store_tables(&self.wanted_tables(outbox, watches.last_run.is_some())).await?;
         definition::store_settings(client, outbox, DefinitionWriter::Setup).await?;
         let joined = self.join_tables(outbox, watches).await;
         if self.args.accept_gap {
@@ -329,7 +327,7 @@ impl Setup<'_> {
                 counted(rows, "existing row")
             )?;
         }
-        self.finish_table(table).await
+        self.store_tables(std::slice::from_ref(table)).await
     }
 }
 

@@ -10,6 +10,7 @@ use crate::database::state::{shard_layout, steps};
 use crate::diagnosis::ErrorChainText as _;
 use crate::failure::{Failure, Fallible};
 use crate::names::{TableName, quote_ident};
+use crate::postgres::query;
 
 /// Returns every step for these tables, whatever the database already has.
 pub(super) fn all_steps(settings: &Settings, tables: &[TableName]) -> Vec<SetupStep> {
@@ -34,8 +35,10 @@ impl Setup<'_> {
         if missing.lacks_entry && !is_shared {
             steps.push(update_trigger::entry(&outbox.postgres.publication));
         }
-        for table in catalog::tables_with_oids(self.client, &missing.tables).await? {
-            steps.push(update_trigger::installation_by(self.client, &table.table_name()).await?);
+        let tables = catalog::tables_with_oids(self.client, &missing.tables).await?;
+        let names: Vec<TableName> = tables.iter().map(catalog::TableFacts::table_name).collect();
+        for step in query::pipelined(&names, |name| update_trigger::installation_by(self.client, name)).await {
+            steps.push(step?);
         }
         Ok((steps, is_shared))
     }

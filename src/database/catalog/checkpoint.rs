@@ -1,5 +1,6 @@
 //! Reads `walpost.checkpoint`. `state::checkpoint` writes it.
 
+use futures_util::future::join;
 use serde::Deserialize;
 
 use super::fingerprint::StoredFingerprint;
@@ -100,6 +101,8 @@ pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, Que
 }
 
 pub(super) async fn read_with_version(client: &Client, slot: &str) -> Result<(i32, Option<Checkpoint>), QueryError> {
-    let version = known_version(client).await?;
-    Ok((version, query::checkpoint(client, "read").json(statement!(checkpoint, read), &[&slot]).await?))
+    let params: query::Params<'_> = &[&slot];
+    let reading = query::checkpoint(client, "read").json(statement!(checkpoint, read), params);
+    let (version, checkpoint) = join(known_version(client), reading).await;
+    Ok((version?, checkpoint?))
 }

@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 
+use futures_util::future::{join, join4};
+
 use super::checkpoint::{self, Checkpoint, SCHEMA_VERSION};
 use super::fingerprint::ObjectNewerThanSlot;
 use super::history::{self, ResumeFacts, ResumeVerdict};
@@ -61,25 +63,28 @@ impl Inspection {
     /// report the rest.
     pub async fn read_leniently(client: &Client, table: &Table, name: &TableName) -> Result<Inspection, QueryError> {
         let postgres = &table.postgres;
-        let version = catalog::server_version(client).await?;
-        let lookup = catalog::table(client, name).await?;
+        let (version, lookup) = join(catalog::server_version(client), catalog::table(client, name)).await;
+        let (version, lookup) = (version?, lookup?);
         let mut publication = catalog::publication_of(client, version, &table.outbox, lookup.found()).await?;
         let recorded = match lookup.found() {
             Some(facts) if table.listed.is_found_by_name() => facts.clone(),
             _ => catalog::recorded_table(client, table).await?,
         };
-        let mut fingerprint =
-            fingerprint::read(client, version, &postgres.publication, &recorded.schema, &recorded.name).await?;
         // A running relay advances the checkpoint before the slot. Reading them in the opposite order ensures that the
         // slot never appears to be ahead.
-        let slot = slot::facts(client, &postgres.slot).await?;
-        let stored = checkpoint::read_with_version(client, &postgres.slot).await;
+        let (fingerprint, slot, stored, schema) = Box::pin(join4(
+            fingerprint::read(client, version, &postgres.publication, &recorded.schema, &recorded.name),
+            slot::facts(client, &postgres.slot),
+            checkpoint::read_with_version(client, &postgres.slot),
+            Schema::read(client),
+        ))
+        .await;
+        let (mut fingerprint, slot, schema) = (fingerprint?, slot?, schema?);
         let (schema_version, mut checkpoint, checkpoint_error) = match stored {
             Ok((version, checkpoint)) => (Some(version), checkpoint, None),
             Err(error @ QueryError::NotPermitted { .. }) => (Some(SCHEMA_VERSION), None, Some(error)),
             Err(error) => (None, None, Some(error)),
         };
-        let schema = Schema::read(client).await?;
         // The checkpoint is shown as the next relay will update it.
         if let Some(checkpoint) = checkpoint.as_mut().filter(|it| it.fingerprint != fingerprint)
             && schema.is_set_up()
@@ -109,14 +114,15 @@ impl Inspection {
                 new_name = renaming::new_name(client, &table.outbox, &recorded, checkpoint.table_oid).await?;
             }
         }
+        // The identity is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
+        let (identity, current_schema) = join(catalog::identity(client), catalog::current_schema(client)).await;
         Ok(Inspection {
             recorded,
             foreign_tables,
             was_partitioned,
             new_name,
-            // This is read after the checkpoint. Otherwise, a position saved in between would look like lost WAL.
-            identity: catalog::identity(client).await?,
-            current_schema: catalog::current_schema(client).await?,
+            identity: identity?,
+            current_schema: current_schema?,
             table_name: name.clone(),
             version,
             lookup,

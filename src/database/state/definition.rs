@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use futures_util::future::join3;
 use serde::{Deserialize, Serialize};
 
 use super::interval;
@@ -160,11 +161,13 @@ pub(crate) async fn apply(client: &Client, settings: &Settings) -> Result<Outbox
 pub(crate) async fn apply_to_table(client: &Client, table: &Table) -> Result<Table, QueryError> {
     let mut table = table.clone();
     let Ok(name) = TableName::parse(&table.own.name) else { return Ok(table) };
-    let lookup = catalog::table(client, &name).await?;
-    let stored = if encoding::is_set_up(client).await? { read(client, &table, lookup.found()).await? } else { None };
+    let (lookup, is_set_up, server) =
+        join3(catalog::table(client, &name), encoding::is_set_up(client), catalog::version_and_zone(client)).await;
+    let lookup = lookup?;
+    let stored = if is_set_up? { read(client, &table, lookup.found()).await? } else { None };
     let is_same_table = |oid: &u32| lookup.found().is_some_and(|table_facts| table_facts.oid == *oid);
     let facts = stored.as_ref().map(|(oid, stored)| stored.column_facts(&table, is_same_table(oid)));
-    let (version, default_zone) = catalog::version_and_zone(client).await?;
+    let (version, default_zone) = server?;
     let validates_json = version >= IS_JSON;
     table.own.columns.stored = StoredColumnFacts {
         validates_json,

@@ -67,11 +67,10 @@ pub(crate) async fn attempt(
     follow: Option<FingerprintUpdate<'_>>,
 ) -> Result<(), StepError> {
     let failed = |source| failed(step.kind, &step.title, source);
-    let transaction = Transaction::begin(client, WAIT_FOR_VACUUM).await.map_err(failed)?;
-    client.batch_execute(&step.sql).await.map_err(failed)?;
-    if let Some(follow) = follow {
-        follow.run(client).await.map_err(failed)?;
-    }
+    let statements = format!("{WAIT_FOR_VACUUM}; {}", step.sql);
+    let Some(follow) = follow else { return Transaction::run(client, &statements).await.map_err(failed) };
+    let transaction = Transaction::begin(client, &statements).await.map_err(failed)?;
+    follow.run(client).await.map_err(failed)?;
     transaction.commit().await.map_err(failed)
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::join;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint;
@@ -61,8 +62,9 @@ pub(crate) struct Watches {
 impl Watches {
     pub(crate) async fn read(client: &Client, settings: &Settings) -> Result<Watches, QueryError> {
         let table = query::read(client, WHAT);
-        let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) =
-            table.one(statement!(table_list, now), &[&settings.postgres.publication]).await?;
+        let params: query::Params<'_> = &[&settings.postgres.publication];
+        let (now, is_set_up) = join(table.one(statement!(table_list, now), params), encoding::is_set_up(client)).await;
+        let (transaction, next_transaction, time, publication): (_, _, _, Option<u32>) = now?;
         let mut watches = Watches {
             stored: BTreeMap::new(),
             keys: Vec::new(),
@@ -70,7 +72,7 @@ impl Watches {
             now: Moment { transaction, time },
             next_transaction,
         };
-        if encoding::is_set_up(client).await? {
+        if is_set_up? {
             let stored: Option<_> =
                 table.json(statement!(table_list, read_watches), &[&settings.postgres.outbox_name()]).await?;
             watches.stored = stored.unwrap_or_default();

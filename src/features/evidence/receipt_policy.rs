@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64};
 
-use futures_util::future::try_join_all;
-
 use crate::config::{AfterPublish, Table, TableState};
 use crate::database::catalog::{InspectedTable, TableFacts, columns};
 use crate::features::evidence::HorizonScope;
@@ -70,13 +68,8 @@ impl ReceiptPolicy {
 
     /// Reads the policies of many tables without waiting for a round trip for each.
     pub async fn read_all(client: &Client, tables: &[InspectedTable]) -> Result<Vec<Arc<ReceiptPolicy>>, QueryError> {
-        let mut policies = Vec::new();
-        for tables in tables.chunks(30) {
-            let reads = Vec::from_iter(
-                tables.iter().map(|it| ReceiptPolicy::read(client, &it.table, &it.facts, it.row_filter())),
-            );
-            policies.extend(try_join_all(reads).await?.into_iter().map(Arc::new));
-        }
-        Ok(policies)
+        let reads =
+            query::pipelined(tables, |read| ReceiptPolicy::read(client, &read.table, &read.facts, read.row_filter()));
+        reads.await.into_iter().map(|policy| policy.map(Arc::new)).collect()
     }
 }

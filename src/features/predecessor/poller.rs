@@ -43,21 +43,19 @@ pub(crate) async fn skipped_backfill(
         return None;
     }
     let is_sharded = shard_layout::read(client, outbox.postgres.outbox_name()).await.ok()?.is_divided();
-    for inspected in tables {
-        // The relay of another shard may have marked these rows.
-        let may_be_own = is_sharded && inspected.table.own.after_publish == AfterPublish::Mark;
-        if !may_be_own && has_marked_rows(client, inspected, checkpoint).await == Some(true) {
-            return Some(Diagnosis::new(
-                format!(
-                    "rows of {} have been marked as published since `walpost setup`, probably by a polling relay. \
-                     walpost would publish them again",
-                    inspected.facts.sql()
-                ),
-                TAKE_OVER,
-            ));
-        }
-    }
-    None
+    // The relay of another shard may have marked some rows.
+    let may_be_own = |inspected: &InspectedTable| is_sharded && inspected.table.own.after_publish == AfterPublish::Mark;
+    let tables: Vec<&InspectedTable> = tables.iter().filter(|inspected| !may_be_own(inspected)).collect();
+    let are_marked = query::pipelined(&tables, |inspected| has_marked_rows(client, inspected, checkpoint)).await;
+    let marked = tables[are_marked.iter().position(|is_marked| *is_marked == Some(true))?];
+    Some(Diagnosis::new(
+        format!(
+            "rows of {} have been marked as published since `walpost setup`, probably by a polling relay. walpost \
+             would publish them again",
+            marked.facts.sql()
+        ),
+        TAKE_OVER,
+    ))
 }
 
 /// A backfill must be able to identify the unpublished rows of every table, and would give up the slot's logical messages.

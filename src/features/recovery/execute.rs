@@ -31,6 +31,7 @@ use crate::features::republish::table_publisher::{RowCounts, TablePublisher};
 use crate::features::shards;
 use crate::kafka::KafkaSink;
 use crate::parking;
+use crate::postgres::query;
 use crate::stream::session::KnownTables;
 use crate::stream::window::receipts::ReceiptPolicy;
 use crate::units::Lsn;
@@ -269,12 +270,10 @@ impl Recovery<'_> {
 
     /// Returns the receipt policy of each table. Rows outside the horizon's scope need receipts, even in a plain table.
     async fn receipt_policies(&self, plan: &RecoveryPlan) -> Fallible<Vec<Arc<ReceiptPolicy>>> {
-        let mut policies = Vec::new();
-        for rows in plan.tables() {
-            let policy =
-                ReceiptPolicy::read(&self.control, &rows.table, &rows.facts, rows.row_filter.as_deref()).await?;
-            policies.push(Arc::new(policy));
-        }
+        let reads = query::pipelined(&plan.tables, |rows| {
+            ReceiptPolicy::read(&self.control, &rows.table, &rows.facts, rows.row_filter.as_deref())
+        });
+        let policies = reads.await.into_iter().map(|policy| policy.map(Arc::new)).collect::<Result<Vec<_>, _>>()?;
         if plan.horizon.is_none() || plan.publication_changed() {
             policies.iter().for_each(|policy| policy.require_receipts());
         }
@@ -283,8 +282,10 @@ impl Recovery<'_> {
 
     /// Lets the horizon cover the rows that are written from now on.
     async fn begin_intervals(&self, tables: &[&TableRowSelection]) {
-        for rows in tables {
-            if let Err(error) = interval::begin(&self.control, &rows.table, &rows.facts, &rows.mapping).await {
+        let begun =
+            query::pipelined(tables, |rows| interval::begin(&self.control, &rows.table, &rows.facts, &rows.mapping));
+        for (rows, begun) in tables.iter().zip(begun.await) {
+            if let Err(error) = begun {
                 tracing::warn!(
                     "walpost will record each published row of {} for cleanup: {}",
                     rows.facts.sql(),

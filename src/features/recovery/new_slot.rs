@@ -101,14 +101,12 @@ impl Recovery<'_> {
 
     /// Returns the files of all tables, or `None` if one transaction should not lock so many.
     async fn lockable_storage(&self, plan: &RecoveryPlan) -> Fallible<Option<TableStorage>> {
+        let tables = self.tables_left(plan, None);
         let mut storage = TableStorage::new();
-        for (index, rows) in self.tables_left(plan, None).into_iter().enumerate() {
-            storage.extend(selection::storage(&self.control, rows.facts.oid).await?);
-            if index > 0 && storage.len() > SHARED_LOCKS_MAX {
-                return Ok(None);
-            }
+        for files in query::pipelined(&tables, |rows| selection::storage(&self.control, rows.facts.oid)).await {
+            storage.extend(files?);
         }
-        Ok(Some(storage))
+        Ok((tables.len() <= 1 || storage.len() <= SHARED_LOCKS_MAX).then_some(storage))
     }
 
     /// Locks the tables in the slot's snapshot. That snapshot is given up if a table was rewritten before its lock,

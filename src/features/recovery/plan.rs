@@ -23,6 +23,7 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::outbox::SharedFacts;
 use crate::features::joining;
+use crate::postgres::query;
 
 mod rules;
 
@@ -288,7 +289,7 @@ impl Recovery<'_> {
         };
         let range = rules::row_range(self.kind, plan.horizon);
         let occasion = Occasion::Slot { slot: plan.slot, is_late_backfill };
-        let mut tables = Vec::new();
+        let mut to_read = Vec::new();
         for inspected in candidates {
             let InspectedTable { table, facts, .. } = inspected;
             if self.has_obstacle(facts) {
@@ -306,15 +307,17 @@ impl Recovery<'_> {
                 is_any_undecided: !undecided.is_empty(),
             };
             match traits.handling(situation, self.kind) {
-                TableHandling::Read => {
-                    let rows = self
-                        .table_rows(inspected, &plan.database, range, occasion, joined.get(&facts.oid), &shared)
-                        .await;
-                    tables.extend(self.tolerate(table, facts, rows)?);
-                }
+                TableHandling::Read => to_read.push(inspected),
                 TableHandling::Skip => {}
                 TableHandling::NeedsMark => return Err(self.missing_mark(inspected, situation)),
             }
+        }
+        let selections = query::pipelined(&to_read, |inspected| {
+            self.table_rows(inspected, &plan.database, range, occasion, joined.get(&inspected.facts.oid), &shared)
+        });
+        let mut tables = Vec::new();
+        for (InspectedTable { table, facts, .. }, rows) in to_read.iter().zip(selections.await) {
+            tables.extend(self.tolerate(table, facts, rows)?);
         }
         Ok(tables)
     }

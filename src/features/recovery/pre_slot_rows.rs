@@ -45,11 +45,12 @@ pub(crate) async fn find(
     let version = catalog::server_version(client).await?;
     let mut found = Vec::new();
     for slot in slots {
-        for inspected in catalog::inspect_tables(client, version, slot.outbox.tables()).await? {
-            if new.iter().any(|new| new.oid == inspected.facts.oid) {
-                continue;
-            }
-            let Some(rows) = of_table(client, slot, inspected).await? else { continue };
+        let mut tables = catalog::inspect_tables(client, version, slot.outbox.tables()).await?;
+        tables.retain(|inspected| new.iter().all(|new| new.oid != inspected.facts.oid));
+        let snapshots = query::pipelined(&tables, |inspected| snapshot(client, slot, &inspected.facts)).await;
+        for (inspected, snapshot) in tables.into_iter().zip(snapshots) {
+            let Some(snapshot) = snapshot? else { continue };
+            let Some(rows) = of_table(client, slot, inspected, snapshot).await? else { continue };
             let is_unreadable = rows.count.is_err();
             found.push(rows);
             // An operator must decide anyway, so the other tables are spared their scans.
@@ -61,21 +62,29 @@ pub(crate) async fn find(
     Ok(found)
 }
 
+/// Returns the snapshot that sees a table's rows from before the slot.
+async fn snapshot(
+    client: &Client,
+    slot: &UnstartedSlot,
+    facts: &TableFacts,
+) -> Result<Option<SlotCreationSnapshot>, QueryError> {
+    let postgres = &slot.outbox.postgres;
+    match (&slot.checkpoint, &postgres.sharded_slot) {
+        (None, _) => SlotCreationSnapshot::of_existing_slot(client, postgres).await,
+        (Some(_), None) => pre_slot_rows::read(client, &postgres.slot, facts.oid).await,
+        (Some(_), Some(_)) => Ok(slot.note.snapshot.clone().map(SlotCreationSnapshot::of)),
+    }
+}
+
 async fn of_table(
     client: &Client,
     slot: &UnstartedSlot,
     inspected: InspectedTable,
+    snapshot: SlotCreationSnapshot,
 ) -> Result<Option<PreSlotRows>, QueryError> {
     let InspectedTable { table, facts, .. } = &inspected;
     let Ok(mapping) = columns::mapping(table, facts) else { return Ok(None) };
-    let postgres = &slot.outbox.postgres;
     let of_creation = slot.note.snapshot.clone().map(SlotCreationSnapshot::of);
-    let snapshot = match (&slot.checkpoint, &postgres.sharded_slot) {
-        (None, _) => SlotCreationSnapshot::of_existing_slot(client, postgres).await?,
-        (Some(_), None) => pre_slot_rows::read(client, &postgres.slot, facts.oid).await?,
-        (Some(_), Some(_)) => of_creation.clone(),
-    };
-    let Some(snapshot) = snapshot else { return Ok(None) };
     let mut is_earlier = snapshot.condition();
     let mut at_creation = None;
     if of_creation.as_ref() == Some(&snapshot) {

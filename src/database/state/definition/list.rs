@@ -73,7 +73,7 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
     let mut in_catalog: HashMap<u32, Vec<(i16, String)>> = names.into_iter().map(numbered).collect();
     let defined = Vec::from_iter(changed.iter().copied().filter(|oid| by_oid.contains_key(oid)));
     let mut stored_columns = super::known::read(client, outbox, &defined).await?;
-    let mut tables = Vec::new();
+    let (mut tables, mut incomplete) = (Vec::new(), Vec::new());
     for table in classified {
         if let Some(unchanged) = unchanged(&table) {
             tables.push(unchanged.clone());
@@ -84,7 +84,7 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
         let definition = by_oid.get(&table.oid);
         let has_past = !completed.is_pattern_match() || stored.contains_key(&completed.own.name);
         if completed.own.connect.is_used() || definition.is_none() && has_past {
-            completed = apply_to_table(client, &completed).await?;
+            incomplete.push((tables.len(), completed));
         } else {
             let facts = definition.map(|it| it.column_facts(&completed, true)).unwrap_or_default();
             let current = in_catalog.remove(&table.oid).unwrap_or_default();
@@ -98,9 +98,13 @@ async fn find(client: &Client, outbox: &Outbox, known: &TableList) -> Result<Opt
             completed.own.columns.inferred = definition.filter(|_| !outbox.is_development).map(|it| it.mapping.clone());
             let stored = stored_columns.remove(&table.oid).unwrap_or_default();
             super::known::apply(client, &mut completed.own.columns, stored, table.oid, &current).await?;
+            Arc::make_mut(&mut table).columns = completed.own.columns;
         }
-        Arc::make_mut(&mut table).columns = completed.own.columns;
         tables.push(table);
+    }
+    let completed = query::pipelined(&incomplete, |(_, table)| apply_to_table(client, table)).await;
+    for ((index, _), completed) in incomplete.iter().zip(completed) {
+        Arc::make_mut(&mut tables[*index]).columns = completed?.own.columns;
     }
     let mut list = list.with_tables(tables);
     list.foreign = found
@@ -175,13 +179,19 @@ pub(crate) async fn store_all(
     let writer = DefinitionWriter::Relay;
     let oids = Vec::from_iter(tables.iter().filter(|it| it.table.is_pattern_match()).map(|it| it.facts.oid));
     let stored = if oids.is_empty() { Definitions::new() } else { read(client, outbox, &[], &oids).await? };
+    let mut changed = Vec::new();
     for InspectedTable { table, facts, .. } in tables {
         let stored = stored.get(&table.own.name).filter(|(oid, _)| *oid == facts.oid && table.is_pattern_match());
         let is_unchanged = stored.zip(columns::mapping(table, facts).ok()).is_some_and(|((_, old), mapping)| {
             *old == StoredTableDefinition::new(table, facts, &mapping, writer, stored)
                 && super::known::is_stored(table, facts, &mapping)
         });
-        if !is_unchanged && let Some(refusal) = super::store(client, table, facts, writer).await? {
+        if !is_unchanged {
+            changed.push((table, facts));
+        }
+    }
+    for refusal in query::pipelined(&changed, |(table, facts)| super::store(client, table, facts, writer)).await {
+        if let Some(refusal) = refusal? {
             return Ok(Some(refusal));
         }
     }
