@@ -2,6 +2,7 @@
 
 mod added;
 mod custom;
+mod distance;
 mod foreign;
 mod known;
 mod later_columns;

@@ -39,6 +39,9 @@ struct FaultsAndConnections {
     /// A single connection that is frozen while the others continue.
     frozen_connection: Option<u64>,
     delay: Duration,
+    /// See [`Proxy::take_round_trips`]. The last one ends at the given time.
+    round_trips: u64,
+    round_trip_ends_at: Option<Instant>,
     closed: bool,
     next: u64,
     /// The sockets of each connection: first the client's, and then the server's once it is connected.
@@ -111,6 +114,12 @@ impl Proxy {
         self.shared.changed.notify_all();
     }
 
+    /// Returns how often the clients have sent data since the last call. Everything that they send before a delayed
+    /// answer can have arrived counts once.
+    pub fn take_round_trips(&self) -> u64 {
+        std::mem::take(&mut self.shared.lock().round_trips)
+    }
+
     pub fn connections(&self) -> usize {
         self.shared.lock().connections.len()
     }
@@ -162,6 +171,16 @@ impl ProxyState {
         Some(connection.unwrap_or(state.next))
     }
 
+    /// Returns when data that has just been read must be forwarded.
+    fn due(&self, is_from_client: bool) -> Instant {
+        let (mut state, now) = (self.lock(), Instant::now());
+        if is_from_client && state.round_trip_ends_at.is_none_or(|end| end <= now) {
+            state.round_trips += 1;
+            state.round_trip_ends_at = Some(now + state.delay * 2);
+        }
+        now + state.delay
+    }
+
     fn finish(&self, connection: u64) {
         let ends = self.lock().connections.remove(&connection);
         ends.iter().flatten().for_each(end);
@@ -182,24 +201,30 @@ fn serve(shared: &Arc<ProxyState>, client: TcpStream) -> Option<()> {
     let (other_client, other_server) = (client.try_clone().ok()?, server.try_clone().ok()?);
     let back = {
         let shared = Arc::clone(shared);
-        spawn(move || copy(&shared, connection, other_server, other_client))
+        spawn(move || copy(&shared, connection, other_server, other_client, false))
     };
-    copy(shared, connection, client, server);
+    copy(shared, connection, client, server, true);
     let _ = back.join();
     shared.finish(connection);
     Some(())
 }
 
 /// Copies data in one direction. The end of the stream is forwarded to the other side, and an error closes both sides.
-fn copy(shared: &ProxyState, connection: u64, mut from: TcpStream, mut to: TcpStream) {
-    if pass(shared, connection, &mut from, &mut to).is_err() {
+fn copy(shared: &ProxyState, connection: u64, mut from: TcpStream, mut to: TcpStream, is_from_client: bool) {
+    if pass(shared, connection, &mut from, &mut to, is_from_client).is_err() {
         shared.finish(connection);
     }
 }
 
 /// Keeps reading while earlier bytes are delayed, so that each byte is delayed once and does not also wait for those
 /// before it.
-fn pass(shared: &ProxyState, connection: u64, from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
+fn pass(
+    shared: &ProxyState,
+    connection: u64,
+    from: &mut TcpStream,
+    to: &mut TcpStream,
+    is_from_client: bool,
+) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     // Each chunk is stored with the time at which it is due. An empty chunk is the end of the stream.
     let mut delayed: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
@@ -219,7 +244,7 @@ fn pass(shared: &ProxyState, connection: u64, from: &mut TcpStream, to: &mut Tcp
         let until_due = delayed.front().map(|(due, _)| due.saturating_duration_since(Instant::now()));
         from.set_read_timeout(until_due.map(|timeout| timeout.max(Duration::from_millis(1))))?;
         match from.read(&mut buffer) {
-            Ok(count) => delayed.push_back((Instant::now() + shared.lock().delay, buffer[..count].to_vec())),
+            Ok(count) => delayed.push_back((shared.due(is_from_client), buffer[..count].to_vec())),
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
             Err(error) => return Err(error),
         }
