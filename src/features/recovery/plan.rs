@@ -23,6 +23,7 @@ use crate::diagnosis::Diagnosis;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::evidence::outbox::SharedFacts;
 use crate::features::joining;
+use crate::names::quote_ident;
 use crate::postgres::query;
 
 mod rules;
@@ -178,7 +179,7 @@ impl Recovery<'_> {
         let is_replaced = self.assume_published(&mut database).await?.is_some();
         let only_table = outbox.only_table();
         if let Some(only) = &only_table {
-            super::rows::require_publication(only, &database)?;
+            require_publication(only, &database)?;
         }
         let Some(checkpoint) = database.checkpoint.clone() else { return refuse(reason, "run `walpost setup`") };
         require_published_children(&checkpoint, &database)?;
@@ -383,6 +384,31 @@ impl Recovery<'_> {
         Ok(!watches.is_new(&self.control, facts, slot_start).await?
             || !joining::has_history(&self.control, facts, &columns::mapping(table, facts)?).await?)
     }
+}
+
+/// Fails unless the publication will include the rows that commit after the new slot is created.
+fn require_publication(table: &Table, database: &Inspection) -> Fallible {
+    columns::mapped_columns(table, database.usable_table()?)?;
+    let publication = database.publication.as_ref();
+    if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {
+        return refuse_if(publication.ancestor_problem(database.usable_table()?).or(publication.unusable()));
+    }
+    let name = &table.postgres.publication;
+    let table_name = database.usable_table()?.sql();
+    let mut remedy = format!("run this SQL as the owner of the table: {}", database.publication_script(table));
+    if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
+        let own = "its own slot and publication (postgres.slot, postgres.publication)";
+        let other = other.sql();
+        let name = quote_ident(name);
+        remedy = format!(
+            "if {other} is another outbox, give {table_name} {own}; otherwise, {remedy}\n\
+             ALTER PUBLICATION {name} DROP TABLE {other};"
+        );
+    }
+    refuse(
+        format!("the publication {name} does not include the inserts into {table_name}, so no rows would be streamed"),
+        remedy,
+    )
 }
 
 fn require_published_children(checkpoint: &Checkpoint, database: &Inspection) -> Fallible {

@@ -13,7 +13,6 @@ use crate::database::catalog::{InspectedTable, Inspection, TableFacts, columns, 
 use crate::database::rows::order::{self, RecentOrder};
 use crate::database::rows::reader::TableReader;
 use crate::database::rows::selection::{self, RowSelection, StreamedColumn, Successors};
-use crate::database::slot_admin::{refuse, refuse_if};
 use crate::database::state::checkpoint::{self, SettledSnapshot};
 use crate::database::state::definition::JoinRecord;
 use crate::database::state::table_list::RowRange;
@@ -479,30 +478,5 @@ fn filter_needs_decision(table: &Table, outbox: &InspectedOutbox, filter: Option
             "if {changing} is never updated, run `walpost recover --filtered-rows skip`; to publish these rows too, use \
              `--filtered-rows publish`"
         ),
-    )
-}
-
-/// Fails unless the publication will include the rows that commit after the new slot is created.
-pub(super) fn require_publication(table: &Table, database: &Inspection) -> Fallible {
-    columns::mapped_columns(table, database.usable_table()?)?;
-    let publication = database.publication.as_ref();
-    if let Some(publication) = publication.filter(|publication| publication.covers() && publication.inserts) {
-        return refuse_if(publication.ancestor_problem(database.usable_table()?).or(publication.unusable()));
-    }
-    let name = &table.postgres.publication;
-    let table_name = database.usable_table()?.sql();
-    let mut remedy = format!("run this SQL as the owner of the table: {}", database.publication_script(table));
-    if let Some(other) = publication.and_then(|publication| publication.other_tables.first()) {
-        let own = "its own slot and publication (postgres.slot, postgres.publication)";
-        let other = other.sql();
-        let name = quote_ident(name);
-        remedy = format!(
-            "if {other} is another outbox, give {table_name} {own}; otherwise, {remedy}\n\
-             ALTER PUBLICATION {name} DROP TABLE {other};"
-        );
-    }
-    refuse(
-        format!("the publication {name} does not include the inserts into {table_name}, so no rows would be streamed"),
-        remedy,
     )
 }
