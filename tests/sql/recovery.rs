@@ -253,4 +253,13 @@ async fn a_reader_returns_rows_across_fetches_and_reports_a_failed_fetch() {
             assert!(error.to_string().starts_with("reading the rows of public.t"), "{error}");
         }
     }
+
+    // The server reaches the third fetch before the second is read, and the unread rows do not disturb later queries.
+    let mut reader = TableReader::connect(&connector, "walpost sql test").await.unwrap();
+    reader.begin().await.unwrap();
+    reader.open("SELECT n, CASE WHEN n = 2500 THEN pg_advisory_lock(n) END FROM t", relation).await.unwrap();
+    while reader.row().await.unwrap().is_some() {}
+    reader.fetch().await.unwrap();
+    assert!(!reader.snapshot().await.unwrap().is_empty());
+    assert_eq!(database.one("SELECT pg_try_advisory_lock(2500)::text").await, "false");
 }
