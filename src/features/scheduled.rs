@@ -32,7 +32,9 @@ pub(crate) const APPLICATION_NAME: &str = "walpost scheduler";
 /// The number of rows that a full batch releases or rejects. It equals `batch_size` in `sql/017_release.sql`.
 pub(crate) const BATCH_ROWS: i64 = 1000;
 /// The longest pause after a full batch, and the shortest between two rounds that are not full.
-pub(crate) const BATCH_PAUSE: Duration = Duration::from_millis(100);
+const BATCH_PAUSE: Duration = Duration::from_millis(100);
+/// For this long, consecutive full batches are released without a pause.
+const SHORT_BURST: Duration = Duration::from_secs(1);
 /// A row that has been due for this long is reported.
 pub(crate) const LATE_SECONDS: f64 = 60.0;
 /// [`LateRows`] are counted up to this number.
@@ -85,10 +87,10 @@ impl DueEvents {
     }
 }
 
-/// Returns the pause after a full batch that `began` at this time. Ordinary events then do not have to queue behind
-/// released ones, and the release uses at most half of one core of the server unless the batches are slow.
-fn pause_after_batch(began: Instant) -> Duration {
-    began.elapsed().min(BATCH_PAUSE)
+/// Returns the pause after a full batch that `began` at this time. Unless the burst is short, ordinary events would queue
+/// behind released ones without it. The release then uses at most half of one core of the server, or its batches are slow.
+pub(crate) fn pause_after_batch(burst_began: Instant, began: Instant) -> Duration {
+    if burst_began.elapsed() < SHORT_BURST { Duration::ZERO } else { began.elapsed().min(BATCH_PAUSE) }
 }
 
 /// Returns the statement after which a release writes the times without a zone as the application does.

@@ -9,7 +9,7 @@ use crate::database::catalog::scheduled::ScheduledTable;
 use crate::database::state::checkpoint;
 use crate::failure::{Failure, FailureKind, Fallible};
 use crate::features::scheduled::waiting::WaitingRows;
-use crate::features::scheduled::{APPLICATION_NAME, BATCH_PAUSE, BATCH_ROWS};
+use crate::features::scheduled::{APPLICATION_NAME, BATCH_ROWS, pause_after_batch};
 use crate::features::scheduled::{DueEvents, late_row};
 use crate::postgres::{Client, QueryError};
 
@@ -43,14 +43,16 @@ async fn release_waiting_rows(
 ) -> Fallible {
     // The number of entries bounds the rounds, so that rows which fall due later cannot keep the run from ending.
     let mut remaining = waiting.compare_all(client, began).await?;
+    let burst_began = Instant::now();
     while remaining > 0 {
+        let batch_began = Instant::now();
         let round = waiting.release(client).await?;
         *released += round.released;
         remaining -= BATCH_ROWS;
         if !round.was_full || remaining <= 0 {
             return round.failures.into_iter().next().map_or(Ok(()), Err);
         }
-        sleep(BATCH_PAUSE).await;
+        sleep(pause_after_batch(burst_began, batch_began)).await;
     }
     Ok(())
 }
@@ -58,7 +60,9 @@ async fn release_waiting_rows(
 async fn release_batches(client: &Client, table: &ScheduledTable, released: &mut i64) -> Result<(), QueryError> {
     // Without this bound, retries and rows that fall due later could keep the run from ending.
     let mut remaining = table.due_rows(client).await?;
+    let burst_began = Instant::now();
     loop {
+        let batch_began = Instant::now();
         let batch = table.release(client, None).await?;
         *released += i64::from(batch.released);
         remaining -= BATCH_ROWS;
@@ -68,6 +72,6 @@ async fn release_batches(client: &Client, table: &ScheduledTable, released: &mut
             }
             return Ok(());
         }
-        sleep(BATCH_PAUSE).await;
+        sleep(pause_after_batch(burst_began, batch_began)).await;
     }
 }

@@ -101,6 +101,7 @@ impl Scheduler {
             events,
             rounds: TimedJob::new(Work::Scheduler),
             has_warned: false,
+            burst_began: None,
         };
         self.running = Some(RunningTask { inputs, scheduled_name, handle: tokio::spawn(task.run()) });
         Ok(())
@@ -141,6 +142,8 @@ struct ReleaseTask {
     rounds: TimedJob,
     /// The warning about an orphaned table has the same kind, and is not this task's to end.
     has_warned: bool,
+    /// The start of the current series of full batches.
+    burst_began: Option<Instant>,
 }
 
 impl ReleaseTask {
@@ -231,7 +234,8 @@ impl ReleaseTask {
                 Err(error) => problems.push(self.cannot_release(&error.text(), "run `walpost setup` as the owner")),
             }
         }
-        (if was_full { pause_after_batch(began) } else { pause }, is_partial)
+        self.burst_began = was_full.then_some(self.burst_began.unwrap_or(began));
+        (self.burst_began.map_or(pause, |burst_began| pause_after_batch(burst_began, began)), is_partial)
     }
 
     fn warn(&mut self, problem: &Diagnosis) {
