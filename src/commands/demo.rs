@@ -249,8 +249,10 @@ impl DemoRunner<'_> {
         match ending {
             TransactionEnd::Commit(written) => self.ledger.committed(written),
             TransactionEnd::Rollback(written) => {
-                let text =
-                    format!("-- ROLLBACK of order {}, {}: this event must not arrive", written.key, written.event);
+                let text = format!(
+                    "-- ROLLBACK of order {}, {}: only its next attempt may arrive",
+                    written.key, written.event
+                );
                 self.ledger.rolled_back(written);
                 self.screen.note(&text)?;
             }
@@ -377,7 +379,7 @@ fn conclude(screen: &Screen, verdict: &DeliveryReport, is_kafka: bool) -> Fallib
     }
     screen.verdict(true, "Every committed event arrived in order, and no other event arrived.")?;
     screen.title("Next")?;
-    screen.item("  walpost setup --print  ", "prints the SQL that your own database needs")?;
-    screen.item("  README.md and docs/    ", "explain how to write events, run walpost, and consume")?;
+    screen.item("  walpost init         ", "examines your own database, and writes the settings and the migration")?;
+    screen.item("  README.md and docs/  ", "explain how to install walpost, write events, and consume them")?;
     Ok(())
 }
