@@ -62,7 +62,7 @@ lint: clippy ## formatting, Clippy, rustdoc, ShellCheck and go vet
 	cargo fmt --check
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 	scripts/lint-scripts
-	if command -v go >/dev/null; then cd benches/poller && test -z "$$(gofmt -l .)" && go vet .; fi
+	if command -v go >/dev/null; then test -z "$$(gofmt -l benches)" && go vet -C benches/poller && go vet -C benches/delay; fi
 
 # The checks of cargo-deny. `make deny checks=advisories` checks for known vulnerabilities, and needs network access.
 checks ?= licenses bans sources
