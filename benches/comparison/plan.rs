@@ -112,7 +112,12 @@ fn runs(form: Form, spec: &Spec) -> usize {
     let is_drain = spec.workload == Workload::Drain;
     let reads_quickly = spec.peer.is_walpost() || matches!(spec.peer, Peer::PgRecvlogical | Peer::Walsender);
     // These take two seconds, and differ less from each other than from run to run.
-    if form > Form::Short && is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD { 11 } else { 3 }
+    if form > Form::Short && is_drain && reads_quickly && spec.payload > USUAL_PAYLOAD {
+        return 11;
+    }
+    // The main goals are close to what these loads reach.
+    let has_main_goal = matches!(Group::of(spec), Group::Volume | Group::Backlog | Group::Distance);
+    if has_main_goal && !spec.old_snapshot { 5 } else { 3 }
 }
 
 /// The number of partitions only grows, so that each topic is created once.
