@@ -63,6 +63,8 @@ fn this_release_takes_over_from_each_earlier_one() {
 fn take_over(previous: &Path) {
     let is_since = |commit| releases_since(commit).iter().any(|release| release == previous);
     let waits_for_earlier_rows = is_since("1f42372");
+    // The changelog tells users to stop a relay from before 0.5.0, which pauses if its publication gets a second table.
+    let runs_beside_setup = is_since("3dc2f11");
     let postgres = Postgres::start_major(MAJOR);
     for (has_uuid, setup) in
         [(false, "setup"), (true, "setup"), (false, "setup --shards 2"), (true, "setup --shards 2")]
@@ -95,12 +97,20 @@ fn take_over(previous: &Path) {
         let new = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
         new.wait_log("has an earlier format", seconds(40));
         assert!(!new.readyz().0, "a rolling update must halt");
+        let old = if runs_beside_setup {
+            Some(old)
+        } else {
+            old.stop();
+            None
+        };
         outbox.run("setup");
-        new.wait_state("standby", seconds(40));
+        new.wait_state(if runs_beside_setup { "standby" } else { "streaming" }, seconds(40));
         outbox.add("beside");
         outbox.wait_horizon();
         new.pause();
-        old.stop();
+        if let Some(old) = old {
+            old.stop();
+        }
         outbox.add("backlog");
         new.resume();
         outbox.wait_in_table(UNMARKED, "earlier large");
