@@ -145,8 +145,8 @@ pub(crate) fn checkpoint<'a>(client: &'a Client, operation: &'static str) -> Err
 }
 
 impl<'c> ErrorLabelingClient<'c, '_> {
-    /// Lets the server keep the plan of a query that a relay repeats while it is idle, because planning is most of its
-    /// cost. The query's text must not vary, and its best plan must depend neither on the parameters nor on the outbox.
+    /// Lets the server keep the plan of a query that a session repeats, because planning is most of its cost. The query's
+    /// text must have few forms, and its best plan must depend neither on the parameters nor on the outbox.
     pub(crate) fn recurring(self) -> Self {
         ErrorLabelingClient { is_recurring: true, ..self }
     }

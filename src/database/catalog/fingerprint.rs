@@ -35,7 +35,10 @@ pub async fn read(
     table: &str,
 ) -> Result<String, QueryError> {
     let statement = format!("SELECT {}", expression(version));
-    query::read(client, "the publication's fingerprint").one(&statement, &[&publication, &schema, &table]).await
+    query::read(client, "the publication's fingerprint")
+        .recurring()
+        .one(&statement, &[&publication, &schema, &table])
+        .await
 }
 
 /// One way in which two fingerprints differ.

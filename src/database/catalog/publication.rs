@@ -254,5 +254,5 @@ pub async fn publication(
     let in_schema = if version >= COLUMN_LISTS { statement!(catalog, publication_in_schema) } else { "false" };
     let statement = statement!(catalog, publication).replace("{in_schema}", in_schema);
     let (schema, relation, oid) = table.map_or(("", "", 0), |t| (t.schema.as_str(), t.name.as_str(), t.oid));
-    query::read(client, "the publication").json(&statement, &[&name, &schema, &relation, &oid]).await
+    query::read(client, "the publication").recurring().json(&statement, &[&name, &schema, &relation, &oid]).await
 }

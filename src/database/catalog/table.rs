@@ -239,7 +239,7 @@ pub async fn tables_with_oids(client: &Client, oids: &[u32]) -> Result<Vec<Table
 
 /// Planning the part about partitions and inheritance takes most of the time, so it is added only if a table needs it.
 async fn describe(client: &Client, selected: &str, params: query::Params<'_>) -> Result<Vec<TableFacts>, QueryError> {
-    let read = query::read(client, "the table");
+    let read = query::read(client, "the table").recurring();
     let sql = |family: &str, tree: &str| {
         statement!(catalog, table).replace("{family}", family).replace("{tree}", tree).replace("{selected}", selected)
     };

@@ -65,7 +65,7 @@ impl Schema {
         let names = Vec::from_iter(tables.iter().map(|table| table.0));
         let columns = Vec::from_iter(tables.iter().map(|table| table.1));
         let privileges = Vec::from_iter(tables.iter().map(|table| table.2));
-        let catalogs = query::read(client, WHAT);
+        let catalogs = query::read(client, WHAT).recurring();
         let found: Vec<FoundTable> = catalogs.all(statement!(schema, tables), &[&names, &columns, &privileges]).await?;
         if !found.iter().any(|(name, ..)| name == "checkpoint") {
             return Ok(Schema::Missing);
