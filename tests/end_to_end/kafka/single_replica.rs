@@ -21,10 +21,11 @@ pub(super) fn assert_created_topics_need_two_disks(postgres: &Postgres, kafka: &
         insert(&fixture, topic, 1);
         let relay = fixture.walpost("run --until-caught-up --topics-create partitions=1,replication=-1");
         relay.env("WALPOST_TOPICS_CONFIG", config).succeeds(seconds(60));
-        assert_eq!(
-            (kafka.replica_counts(topic), &*kafka.topic_setting(topic, "min.insync.replicas")),
-            (vec![3], least)
-        );
+        // A broker that is behind on the cluster's metadata reports the default.
+        wait_for(seconds(30), &format!("min.insync.replicas = {least}"), || {
+            kafka.topic_setting(topic, "min.insync.replicas") == least
+        });
+        assert_eq!(kafka.replica_counts(topic), [3]);
     }
 }
 
