@@ -18,7 +18,7 @@ test_build := --locked --workspace --features simulation
 cargo_test := cargo test $(test_build)
 
 # The number of tests on real servers that run in parallel. .config/nextest.toml keeps heavy tests from overlapping.
-jobs ?= $(shell echo $$((4 * $$(nproc))))
+jobs ?= $(shell echo $$((3 * $$(nproc))))
 nextest = "$$(scripts/deps nextest)" nextest run $(test_build) --test-threads $(jobs)
 target = $(abspath $(or $(CARGO_TARGET_DIR),target))
 

@@ -282,10 +282,11 @@ impl KafkaBuilder {
                 voters.join(",")
             ),
         };
+        let frugal = if self.jvm == JvmProfile::Quick { FRUGAL_PROPERTIES } else { "" };
         format!(
             "{role}\nadvertised.listeners={advertised}\ninter.broker.listener.name=PLAINTEXT\n\
              listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,PROXIED:PLAINTEXT,SECURE:SASL_SSL\n\
-             log.dirs={}\ndefault.replication.factor={replicas}\n{COMMON_PROPERTIES}{tls}{}\n",
+             log.dirs={}\ndefault.replication.factor={replicas}\n{COMMON_PROPERTIES}{frugal}{tls}{}\n",
             broker.data_path().display(),
             self.properties.join("\n")
         )
@@ -306,4 +307,14 @@ share.coordinator.state.topic.replication.factor=1
 share.coordinator.state.topic.min.isr=1
 group.initial.rebalance.delay.ms=0
 log.cleaner.enable=false
+";
+
+/// These halve the CPU time of an idle broker, whose threads wake up several times per second and whose controller
+/// otherwise writes an empty record twice per second. The brokers of a benchmark keep the defaults.
+const FRUGAL_PROPERTIES: &str = "\
+metadata.max.idle.interval.ms=0
+num.network.threads=1
+num.io.threads=2
+background.threads=2
+group.coordinator.threads=1
 ";

@@ -58,7 +58,9 @@ impl TestDatabase {
         );
         admin.batch_execute(&stale).await.unwrap();
         admin.batch_execute(&format!("DROP DATABASE IF EXISTS {database} WITH (FORCE)")).await.unwrap();
-        admin.batch_execute(&format!("CREATE DATABASE {database}")).await.unwrap();
+        // The default of newer versions writes the whole template to the WAL, which takes longer.
+        let strategy = if version >= 150_000 { "STRATEGY file_copy" } else { "" };
+        admin.batch_execute(&format!("CREATE DATABASE {database} {strategy}")).await.unwrap();
         config.dbname(&database);
         let client = connect(&config).await;
         TestDatabase { config, client, version, slot }
