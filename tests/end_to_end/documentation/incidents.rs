@@ -28,7 +28,9 @@ fn words(line: &str) -> Vec<&str> {
 
 #[test]
 fn an_outage_is_closed_with_a_command_that_accounts_for_it_slow() {
-    let (kafka, postgres) = (Kafka::turn_on_one_broker(), Postgres::start_major(MAJOR));
+    // If the broker were fenced when it resumes, it could acknowledge a record seconds after it has stored it.
+    let kafka = Kafka::builder().property("broker.session.timeout.ms=600000").start();
+    let postgres = Postgres::start_major(MAJOR);
     let fixture = OutboxFixture::new(&postgres, &kafka, TablePreset::Walpost);
     let (sql, relay) = (fixture.sql(), fixture.walpost("run").spawn());
     relay.wait_streaming();
