@@ -38,6 +38,12 @@ def sections(document: Path) -> dict[str, list[Block]]:
     return found
 
 
+class CommandFailed(AssertionError):
+    def __init__(self, message: str, output: str) -> None:
+        super().__init__(message)
+        self.output = output
+
+
 class Reader:
     """A terminal whose directory and variables persist from one block to the next."""
 
@@ -131,7 +137,8 @@ class Reader:
     def _run(self, commands: str) -> str:
         print(*(f"$ {line}" for line in commands.splitlines()), sep="\n")
         with NamedTemporaryFile("r") as variables, self._shell(f"{commands}env -0 >'{variables.name}'") as (shell, log):
-            assert shell.wait(COMMAND_SECONDS) == 0, f"a command exited with code {shell.returncode}:\n{commands}"
+            if shell.wait(COMMAND_SECONDS) != 0:
+                raise CommandFailed(f"a command exited with code {shell.returncode}:\n{commands}", log.read_text())
             self.environment = dict(entry.split("=", 1) for entry in variables.read().split("\0") if entry)
             self.directory = Path(self.environment["PWD"])
             return log.read_text()

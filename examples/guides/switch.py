@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from reader import WAIT_SECONDS, Block, Reader, expect, expect_shown, psql, sections, wait_for
+from reader import WAIT_SECONDS, Block, CommandFailed, Reader, expect, expect_shown, psql, sections, wait_for
 
 SUPERVISOR = """
 [supervisord]
@@ -78,6 +78,16 @@ class Team:
 
     def follow(self, blocks: list[Block]) -> str:
         return self.reader.follow([Block(it.language, self.localize(it.text)) for it in blocks], is_localized=True)
+
+    def try_migration(self, command: Block) -> bool:
+        """Returns false after a lock timeout, after which the guide says to apply the migration again."""
+        try:
+            self.follow([command])
+        except CommandFailed as failure:
+            if "due to lock timeout" in failure.output:
+                return False
+            raise
+        return True
 
     def start_supervisor(self, stack: ExitStack) -> None:
         programs = self.etc / "supervisor/conf.d"
@@ -178,7 +188,9 @@ def switch(reader: Reader, root: Path) -> None:
             team.wait_for_marks()
             team.follow(steps.pop("1. Create the relay's role"))
             shown = team.localize(page.read_text())
-            expect_shown(shown, 0, team.follow(steps.pop("2. Write the settings and the migration")))
+            init, migration = steps.pop("2. Write the settings and the migration")
+            expect_shown(shown, 0, team.follow([init]))
+            wait_for("the migration to get its lock", lambda: team.try_migration(migration))
             (take_over,) = steps.pop("3. Compare with the old relay")
             stop, run = steps.pop("4. Switch to walpost")
             expect_shown(shown, 1, team.take_over(take_over, stop))
