@@ -63,9 +63,10 @@ fn a_stuck_partition_is_named_and_blocks_neither_session_nor_shutdown_slow() {
     let walsender = postgres.walsender(&fixture.name);
     assert!(walsender.is_some());
     // The bound on duplicates assumes that the backlog of the start is neither unread nor in flight.
-    let end = fixture.sql().value("select pg_current_wal_flush_lsn()");
+    let sql = fixture.sql();
+    let end = sql.value("select pg_current_wal_flush_lsn()");
     let is_confirmed = format!("select confirmed_flush_lsn >= '{end}' from pg_replication_slots");
-    wait_for(seconds(60), "the backlog to be confirmed", || fixture.sql().is_true(&is_confirmed));
+    wait_for(seconds(60), "the backlog to be confirmed", || sql.is_true(&is_confirmed));
     let few = |status: &serde_json::Value| status["in_flight"]["messages"].as_u64().filter(|count| *count < 50);
     relay.wait_status(seconds(60), "the relay to catch up", few);
 
