@@ -3,6 +3,7 @@
 --
 -- The statement locks no table, so it neither waits for a migration nor deadlocks with one. pg_partition_tree() would
 -- lock every partition, and so would pg_get_expr() with a table's OID, which only a generated column requires.
+-- Planning takes longer than execution, so this statement and `publication` prefer subqueries to joins.
 SELECT jsonb_build_object(
     'oid', c.oid::int8,
     'schema', n.nspname,
@@ -13,7 +14,7 @@ SELECT jsonb_build_object(
     'replica_identity', c.relreplident,
     'row_security', row_security_active(c.oid),
     'estimated_rows', c.reltuples::int8,
-    'has_primary_key', EXISTS (SELECT FROM pg_index i WHERE i.indrelid = c.oid AND i.indisprimary),
+    'has_primary_key', primary_key.columns IS NOT NULL,
     {family}
     'columns', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
@@ -34,14 +35,14 @@ SELECT jsonb_build_object(
                        NOT LIKE 'NULL::%') IS TRUE,
                    'identity', a.attidentity <> '',
                    'generated', a.attgenerated,
-                   'key', EXISTS (SELECT FROM pg_index i
-                                  WHERE i.indrelid = c.oid AND i.indisprimary AND a.attnum = ANY (i.indkey)))
+                   'key', (a.attnum = ANY (primary_key.columns)) IS TRUE)
                    ORDER BY a.attnum), '[]')
         FROM pg_attribute a
         WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped)
 )::text, c.relkind = 'p' OR c.relispartition OR c.relhassubclass AS has_family
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = c.relnamespace
+CROSS JOIN LATERAL (SELECT (SELECT indkey FROM pg_index WHERE indrelid = c.oid AND indisprimary) AS columns OFFSET 0) primary_key
 {tree}
 WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 
@@ -52,56 +53,51 @@ WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 -- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
 -- are assumed never to change, as are the times and ids that every row has from the start. A range key counts as an id
 -- if it is generated, or if it is a bigint or a UUID without a default. Any other may be a status.
-'ancestors', (
-    SELECT coalesce(jsonb_agg(jsonb_build_object(
-               'oid', a.relid::oid::int8, 'schema', an.nspname, 'name', ac.relname)), '[]')
-    FROM pg_partition_ancestors(c.oid) AS a (relid)
-    JOIN pg_class ac ON ac.oid = a.relid JOIN pg_namespace an ON an.oid = ac.relnamespace
-    WHERE c.relispartition AND a.relid <> c.oid),
-'unlogged_partitions', (
-    SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
-    FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
-        AND pc.relkind <> 'p' AND pc.relpersistence <> 'p'),
-'foreign_partitions', (
-    SELECT coalesce(jsonb_agg(pc.oid::regclass::text), '[]')
-    FROM pg_class pc WHERE pc.oid = ANY (tree.oids) AND c.relkind = 'p'
-        AND pc.relkind = 'f'),
-'default_partitions', (
-    SELECT coalesce(jsonb_agg(p.partdefid::regclass::text), '[]')
-    FROM pg_partitioned_table p WHERE p.partrelid = ANY (tree.oids) AND p.partdefid <> 0),
+'ancestors', ARRAY(
+    SELECT (SELECT jsonb_build_object(
+                'oid', oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), 'name', relname)
+            FROM pg_class WHERE oid = above)
+    FROM pg_partition_ancestors(c.oid) WITH ORDINALITY path (above, distance)
+    WHERE c.relispartition AND above <> c.oid ORDER BY distance DESC),
+'unlogged_partitions', coalesce(below.unlogged, '{}'),
+'foreign_partitions', coalesce(below.foreigners, '{}'),
+'default_partitions', ARRAY(
+    SELECT partdefid::regclass::text FROM pg_partitioned_table WHERE partrelid = ANY (tree.oids) AND partdefid <> 0),
 'is_ring', EXISTS ({ring_sequence}),
 'has_had_children', c.relkind = 'r' AND c.relhassubclass,
-'children', (
-    WITH RECURSIVE heirs AS (
-        SELECT inhrelid FROM pg_inherits WHERE c.relkind = 'r' AND inhparent = c.oid
-        UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid)
-    SELECT coalesce(jsonb_agg(jsonb_build_object('oid', cc.oid::int8, 'schema', cn.nspname, 'name', cc.relname)),
-        '[]')
-    FROM heirs JOIN pg_class cc ON cc.oid = heirs.inhrelid JOIN pg_namespace cn ON cn.oid = cc.relnamespace),
+'children', coalesce(below.children, '[]'),
 'moving_columns', (
     SELECT coalesce(jsonb_agg(DISTINCT a.attname), '[]')
-    FROM (SELECT unnest(tree.oids) AS relid
-          UNION SELECT relid FROM pg_partition_ancestors(c.oid) AS above (relid)) part
-    JOIN pg_partitioned_table p ON p.partrelid = part.relid
-    JOIN pg_depend d ON d.classid = 'pg_class'::regclass AND d.objid = p.partrelid AND d.objsubid > 0
-        AND d.refclassid = 'pg_class'::regclass AND d.refobjid = p.partrelid AND d.refobjsubid = 0
-            AND d.deptype = 'i'
-    JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = d.objsubid
-    CROSS JOIN LATERAL (
-        SELECT (SELECT pg_get_expr(f.adbin, 0) FROM pg_attrdef f
-                WHERE f.adrelid = a.attrelid AND f.adnum = a.attnum AND a.attgenerated = '') AS expression) initial
-    WHERE p.partstrat <> 'h' AND (
-        (a.attnotnull OR initial.expression NOT LIKE 'NULL::%')
+    FROM pg_partitioned_table p, LATERAL (
+        SELECT attname, attnotnull, atttypid, attidentity,
+               (SELECT pg_get_expr(adbin, 0) FROM pg_attrdef
+                WHERE adrelid = attrelid AND adnum = attnum AND attgenerated = '') AS initial
+        FROM pg_attribute
+        WHERE attrelid = p.partrelid AND attnum = ANY (ARRAY(
+            SELECT objsubid FROM pg_depend
+            WHERE classid = 'pg_class'::regclass AND objid = p.partrelid AND objsubid > 0 AND deptype = 'i'
+              AND refclassid = 'pg_class'::regclass AND refobjid = p.partrelid AND refobjsubid = 0))
+        OFFSET 0) a
+    WHERE p.partrelid = ANY (tree.oids || ARRAY(SELECT pg_partition_ancestors(c.oid)::oid)) AND p.partstrat <> 'h' AND (
+        (a.attnotnull OR a.initial NOT LIKE 'NULL::%')
         AND (a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype)
              OR p.partstrat = 'r' AND (a.attidentity <> '' OR coalesce(
-                 initial.expression ~ '\w\(', a.atttypid IN ('int8'::regtype, 'uuid'::regtype))))) IS NOT TRUE),
+                 a.initial ~ '\w\(', a.atttypid IN ('int8'::regtype, 'uuid'::regtype))))) IS NOT TRUE),
 
 -- name: tree
--- The FROM item that `family` needs.
+-- The FROM items that `family` needs.
 CROSS JOIN LATERAL (
     WITH RECURSIVE part AS (
         SELECT c.oid UNION SELECT i.inhrelid FROM part JOIN pg_inherits i ON i.inhparent = part.oid)
     SELECT array_agg(part.oid) AS oids FROM part) tree
+CROSS JOIN LATERAL (
+    SELECT array_agg(oid::regclass::text) FILTER (WHERE c.relkind = 'p' AND relkind <> 'p' AND relpersistence <> 'p')
+               AS unlogged,
+           array_agg(oid::regclass::text) FILTER (WHERE c.relkind = 'p' AND relkind = 'f') AS foreigners,
+           jsonb_agg(jsonb_build_object(
+               'oid', oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), 'name', relname))
+               FILTER (WHERE c.relkind = 'r') AS children
+    FROM pg_class WHERE oid = ANY (tree.oids) AND oid <> c.oid) below
 
 -- name: table_with_name
 -- $1 schema (null: use the search path), $2 name.
@@ -133,19 +129,19 @@ ORDER BY n.nspname, c.relname
 -- Describes the publication, and whether and how it contains the table. $1 publication, $2 schema, $3 name and $4 oid
 -- of the table (0 if there is none). The view has the columns attnames and rowfilter from Postgres 15 on, and
 -- pubgencols from 18 on.
-WITH RECURSIVE heirs AS (
-    SELECT inhrelid FROM pg_inherits WHERE inhparent = $4::oid
-    UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.inhrelid
+WITH RECURSIVE heirs (id) AS (
+    SELECT $4::oid UNION SELECT i.inhrelid FROM heirs JOIN pg_inherits i ON i.inhparent = heirs.id
 ), family AS MATERIALIZED (
     -- The table, its partitions, its partitioned ancestors, and the tables that inherit from it.
-    SELECT n.nspname, c.relname
-    FROM (SELECT $4::oid AS relid
-          UNION SELECT relid FROM pg_partition_ancestors($4::oid) AS a (relid)
-          UNION SELECT inhrelid FROM heirs) relatives
-    JOIN pg_class c ON c.oid = relatives.relid JOIN pg_namespace n ON n.oid = c.relnamespace
-    UNION SELECT $2::text, $3::text
+    SELECT (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname FROM pg_class
+    WHERE oid = ANY (ARRAY(TABLE heirs) || ARRAY(SELECT pg_partition_ancestors($4::oid)::oid))
+    UNION ALL SELECT $2::text, $3::text
+), sent AS MATERIALIZED (
+    -- The view takes long to plan, so it is named once. Its other columns are computed only for the family.
+    SELECT schemaname, tablename, CASE WHEN (schemaname, tablename) IN (TABLE family) THEN to_jsonb(t) END AS own
+    FROM pg_publication_tables t WHERE pubname = $1::text
 )
-SELECT jsonb_build_object(
+SELECT (jsonb_build_object(
     'oid', p.oid::int8,
     'name', p.pubname,
     'owner', pg_get_userbyid(p.pubowner),
@@ -154,41 +150,39 @@ SELECT jsonb_build_object(
     'inserts', p.pubinsert,
     'other_operations', jsonb_build_object('updates', p.pubupdate, 'deletes', p.pubdelete, 'truncates', p.pubtruncate),
     'via_root', p.pubviaroot,
-    'in_itself', EXISTS (SELECT FROM pg_publication_rel r WHERE r.prpubid = p.oid AND r.prrelid = $4::oid),
-    'in_ancestor', EXISTS (
-        SELECT FROM pg_publication_rel r JOIN pg_partition_ancestors($4::oid) AS a (relid) ON r.prrelid = a.relid
-        WHERE r.prpubid = p.oid AND r.prrelid <> $4::oid),
     'in_schema', {in_schema},
-    'has_column_list', EXISTS (
-        SELECT FROM pg_publication_rel r
-            WHERE r.prpubid = p.oid AND r.prrelid = $4::oid AND to_jsonb(r) ->> 'prattrs' IS NOT NULL),
     'tables', (
-        SELECT coalesce(jsonb_agg(jsonb_build_object('schema', n.nspname, 'name', c.relname)), '[]')
-        FROM (SELECT r.prrelid FROM pg_publication_rel r WHERE r.prpubid = p.oid ORDER BY r.oid LIMIT 50) r
-        JOIN pg_class c ON c.oid = r.prrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-        WHERE (n.nspname, c.relname) <> ('walpost', 'updated_rows')),
+        SELECT coalesce(jsonb_agg(name) FILTER (WHERE name <> '{"schema": "walpost", "name": "updated_rows"}'), '[]')
+        FROM unnest(ARRAY(
+            SELECT (SELECT jsonb_build_object(
+                        'schema', (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), 'name', relname)
+                    FROM pg_class WHERE oid = r.prrelid)
+            FROM pg_publication_rel r WHERE r.prpubid = p.oid ORDER BY r.oid LIMIT 50)) name),
     'published', (
         SELECT coalesce(jsonb_agg(jsonb_build_object(
-                   'schema', t.schemaname, 'name', t.tablename,
-                   'columns', to_jsonb(t) -> 'attnames', 'row_filter', to_jsonb(t) ->> 'rowfilter')
-                   ORDER BY t.schemaname <> $2::text OR t.tablename <> $3::text), '[]')
-        FROM pg_publication_tables t
-        WHERE t.pubname = p.pubname AND (t.schemaname, t.tablename) IN (SELECT nspname, relname FROM family)),
-    'other_tables', (
-        SELECT coalesce(jsonb_agg(jsonb_build_object('schema', t.schemaname, 'name', t.tablename)), '[]')
-        FROM (SELECT schemaname, tablename FROM pg_publication_tables
-              WHERE pubname = p.pubname AND (schemaname, tablename) NOT IN (SELECT nspname, relname FROM family)
-                AND (schemaname, tablename) <> ('walpost', 'updated_rows')
-              ORDER BY schemaname = 'walpost', schemaname, tablename LIMIT 100) t)
-)::text
+                   'schema', schemaname, 'name', tablename, 'columns', own -> 'attnames', 'row_filter', own ->> 'rowfilter')
+                   ORDER BY schemaname <> $2::text OR tablename <> $3::text), '[]')
+        FROM sent WHERE own IS NOT NULL),
+    'other_tables', ARRAY(
+        SELECT jsonb_build_object('schema', schemaname, 'name', tablename) FROM sent
+        WHERE own IS NULL AND (schemaname, tablename) <> ('walpost', 'updated_rows')
+        ORDER BY schemaname = 'walpost', schemaname, tablename LIMIT 100)
+) || (
+    SELECT jsonb_build_object(
+        'in_itself', count(*) FILTER (WHERE prrelid = $4::oid) > 0,
+        'in_ancestor', count(*) FILTER (WHERE prrelid <> $4::oid) > 0,
+        'has_column_list', count(to_jsonb(r) ->> 'prattrs') FILTER (WHERE prrelid = $4::oid) > 0)
+    FROM pg_publication_rel r
+    WHERE prpubid = p.oid AND prrelid = ANY ($4::oid || ARRAY(SELECT pg_partition_ancestors($4::oid)::oid))
+))::text
 FROM pg_publication p
 WHERE p.pubname = $1::text
 
 -- name: publication_in_schema
 -- A condition that is true if the publication contains the table's schema. It needs Postgres 15 or later.
 EXISTS (
-        SELECT FROM pg_publication_namespace s JOIN pg_namespace n ON n.oid = s.pnnspid
-        WHERE s.pnpubid = p.oid AND n.nspname = $2::text)
+        SELECT FROM pg_publication_namespace
+        WHERE pnpubid = p.oid AND pnnspid = (SELECT oid FROM pg_namespace WHERE nspname = $2::text))
 
 -- name: lineage
 -- $1 the oid of a relation that may no longer exist, $2 the publications that are read. A system column's catalog row is

@@ -183,11 +183,11 @@ WHERE slot_name = $1::text
 -- name: look
 -- Checks that the checkpoint still belongs to this epoch and that its fingerprint still matches. $1 publication, $2
 -- schema and $3 name of the table, $4 slot, $5 epoch. Returns one row with the same columns as `record`.
+WITH published AS MATERIALIZED (SELECT {fingerprint} AS fingerprint)
 SELECT published.fingerprint,
        coalesce(c.epoch = $5::int8 AND c.state <> 'recovering' AND c.fingerprint = published.fingerprint, false),
        c.fingerprint, c.epoch, c.state, c.confirmed_lsn::text
-FROM (SELECT {fingerprint} AS fingerprint) published
-LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
+FROM published LEFT JOIN walpost.checkpoint c ON c.slot_name = $4::text
 
 -- name: skip_to
 -- Lets a slot that no relay has streamed from begin at a later position. The horizon is kept, which is the safe choice.

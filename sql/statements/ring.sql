@@ -2,14 +2,15 @@
 -- Returns the sequence of the table outbox_oid if that is a ring: its only partition key owns a sequence, whose last
 -- value selects one of eight positions in the key's default. This locks no table.
 SELECT owned.objid
-FROM pg_partitioned_table p
-JOIN pg_depend owned ON (owned.refobjid, owned.refobjsubid) = (p.partrelid, p.partattrs[0])
-JOIN pg_sequence ON seqrelid = owned.objid
+FROM pg_partitioned_table p, LATERAL (
+    SELECT objid FROM pg_depend
+    WHERE refclassid = 'pg_class'::regclass AND refobjid = p.partrelid AND refobjsubid = p.partattrs[0]
+      AND classid = 'pg_class'::regclass AND (SELECT true FROM pg_sequence WHERE seqrelid = objid)
+    OFFSET 0) owned
 WHERE p.partrelid = outbox_oid AND p.partstrat = 'r' AND p.partnatts = 1
-  AND owned.classid = 'pg_class'::regclass AND owned.refclassid = 'pg_class'::regclass
   AND (SELECT pg_get_expr(adbin, 0) FROM pg_attrdef f
-       JOIN pg_depend used ON used.classid = 'pg_attrdef'::regclass AND used.objid = f.oid
-       WHERE (adrelid, adnum) = (p.partrelid, p.partattrs[0]) AND used.refobjid = owned.objid LIMIT 1)
+       WHERE adrelid = p.partrelid AND adnum = p.partattrs[0] AND owned.objid = ANY (ARRAY(
+           SELECT refobjid FROM pg_depend WHERE classid = 'pg_attrdef'::regclass AND objid = f.oid)))
       ~ 'pg_sequence_last_value[(].* & [(]*7[^0-9]'
 
 -- name: describe

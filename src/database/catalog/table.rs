@@ -27,7 +27,7 @@ pub struct TableFacts {
     /// The planner's estimate, or -1 if the table has never been analyzed.
     pub estimated_rows: i64,
     pub has_primary_key: bool,
-    /// The partitioned ancestors of this table, if it is a partition.
+    /// The partitioned ancestors of this table, if it is a partition. The topmost comes first.
     #[serde(default)]
     pub ancestors: Vec<RelationName>,
     /// The leaf partitions that are not written to the WAL.
