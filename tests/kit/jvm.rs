@@ -17,9 +17,15 @@ pub enum JvmProfile {
 impl JvmProfile {
     fn flags(self) -> &'static [&'static str] {
         match self {
-            JvmProfile::Quick => {
-                &["-XX:TieredStopAtLevel=1", "-Xshare:auto", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xmn96m"]
-            }
+            JvmProfile::Quick => &[
+                "-XX:TieredStopAtLevel=1",
+                "-Xshare:auto",
+                "-XX:+UseSerialGC",
+                "-XX:-UsePerfData",
+                "-Xmn96m",
+                "-XX:+UnlockDiagnosticVMOptions",
+                "-XX:-BytecodeVerificationRemote",
+            ],
             JvmProfile::Lasting => &[
                 "-server",
                 "-XX:+UseG1GC",

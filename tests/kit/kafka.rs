@@ -2,6 +2,7 @@
 //! reconfigures the brokers starts its own cluster. One that freezes or delays them takes a turn, and all others share one.
 
 use std::fs::File;
+use std::process::Command;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -263,11 +264,18 @@ impl Kafka {
         assert!(cut.elements().iter().all(|part| part.error().is_ok()), "cutting {topic}: {cut:?}");
     }
 
+    /// Builds the `java` command for one of Kafka's tools, which shares most of its classes with the broker.
+    pub(super) fn tool(&self, heap: &str) -> Command {
+        let mut command = java(heap);
+        command.args(&self.brokers[0].class_archive);
+        command
+    }
+
     /// Runs `kafka-acls.sh` with space-separated arguments. This is for commands that walpost or the manual prints, because
     /// [`Kafka::grant`] needs no JVM.
     #[track_caller]
     pub fn acl(&self, arguments: &str) {
-        let mut command = java("128m");
+        let mut command = self.tool("128m");
         command.arg("org.apache.kafka.tools.AclCommand").args(["--bootstrap-server", &self.bootstrap()]);
         let output = command.args(arguments.split_whitespace()).output().expect("java");
         let said = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
@@ -277,7 +285,7 @@ impl Kafka {
     /// Runs `kafka-configs.sh --alter --add-config CONFIG` for a user or a client.
     #[track_caller]
     pub fn configure(&self, entity_type: &str, name: &str, config: &str) {
-        let mut command = java("128m");
+        let mut command = self.tool("128m");
         command.arg("kafka.admin.ConfigCommand").args(["--bootstrap-server", &self.bootstrap(), "--alter"]);
         super::postgres::checked(command.args([
             "--entity-type",
@@ -295,7 +303,7 @@ impl Kafka {
         let plan = serde_json::json!({ "partitions": [{ "topic": topic, "partition": 0, "replicas": brokers }] });
         let file = new_dir("reassignment").join("replicas.json");
         std::fs::write(&file, plan.to_string()).expect("a writable folder");
-        let mut command = java("128m");
+        let mut command = self.tool("128m");
         command.arg("org.apache.kafka.tools.reassign.ReassignPartitionsCommand");
         command.args(["--bootstrap-server", &self.bootstrap(), "--execute", "--reassignment-json-file"]);
         super::postgres::checked(command.arg(file));

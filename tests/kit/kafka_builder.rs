@@ -178,7 +178,9 @@ impl KafkaBuilder {
             kafka.brokers.into_iter().for_each(Broker::share);
         });
         let broker = |id: usize| Broker::shared_in(id, dir.join(id.to_string()), &self.classpath);
-        Kafka::of((1..=self.brokers).map(broker).collect())
+        let mut kafka = Kafka::of((1..=self.brokers).map(broker).collect());
+        self.use_class_archive(&mut kafka);
+        kafka
     }
 
     fn configure(&self, home: impl Fn(usize) -> PathBuf) -> Kafka {

@@ -8,7 +8,6 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{Headers, Message};
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::jvm::java;
 use super::kafka::Kafka;
 use super::wait::{seconds, wait_some};
 
@@ -107,7 +106,7 @@ impl Kafka {
         const RECORD: &str = "\u{1}\u{4}\n";
         const NULL: &str = "\u{1}\u{5}";
         let pattern: Vec<String> = topics.iter().map(|topic| topic.replace('.', "[.]")).collect();
-        let mut command = java("256m");
+        let mut command = self.tool("256m");
         command.arg("org.apache.kafka.tools.consumer.ConsoleConsumer");
         command.args(["--bootstrap-server", &self.bootstrap(), "--from-beginning", "--timeout-ms", "60000"]);
         command.args(["--include", &pattern.join("|"), "--max-messages", &count.to_string()]);

@@ -48,6 +48,10 @@ use walpost::injected_bug::Bug;
 use run::{SeedOutcome, run};
 use world::TraceMode;
 
+/// The system's allocator would take a seventh of the time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The number of seeds in an ordinary test run.
 const SEEDS: u64 = 20_000;
 /// Each injected bug must be found within this many seeds.
