@@ -231,6 +231,6 @@ fn one_check_covers_the_announcements_of_all_earlier_transactions() {
     }
     outbox.catch_up();
     assert_eq!(outbox.records().len(), 60);
-    let checks = postgres.log().matches(": SELECT published.fingerprint").count();
+    let checks = postgres.log().matches(": WITH published AS MATERIALIZED (SELECT").count();
     assert!((1..20).contains(&checks), "{checks} checks");
 }
