@@ -212,6 +212,16 @@ async fn a_quiet_sink_keeps_librdkafka_and_one_whose_records_queue_switches_with
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_switch_does_not_wait_until_librdkafka_has_sent_a_request_for_each_partition() {
+    let mut fixture = Fixture::new();
+    fixture.client.cluster().is_slow = true;
+    fixture.run_steps(1, 240, 1).await;
+    fixture.run_steps(PARTITIONS - 2, 0, 1).await;
+    assert!(fixture.sink.is_direct());
+    assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (240, vec!["switch"]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn librdkafka_continues_while_its_successor_fails_its_proof() {
     for bootstrap in [None, Some("other")] {
         let mut fixture = Fixture::new();

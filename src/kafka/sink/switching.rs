@@ -13,8 +13,10 @@ use crate::kafka::refusal::FailureCause;
 
 /// Queueing must delay events for this long before a warning says that no switch is possible.
 const WARN_AFTER: Duration = Duration::from_secs(10);
-/// librdkafka gets this time to deliver its queue. It is then purged, unless a broker is silent.
-const DRAIN_WITHIN: Duration = Duration::from_secs(2);
+/// librdkafka gets this time to deliver its queue. The rest is purged as soon as each busy broker has responded again.
+const DRAIN_WITHIN: Duration = Duration::from_millis(100);
+/// A switch is abandoned if a broker has prevented the purge for this long.
+const ABANDON_AFTER: Duration = Duration::from_secs(2);
 /// A broker that has acknowledged nothing for this long is *silent*. A drain would make all partitions wait for it.
 const SILENT_AFTER: Duration = Duration::from_millis(1500);
 
@@ -87,12 +89,16 @@ impl KafkaSink {
     fn limit_switch(&mut self, now: Instant) {
         let is_switching = self.producers.choice.is_direct() && !self.producers.is_direct;
         let has_silent_broker = self.has_silent_broker(now);
+        let oldest_response = self.producers.turns.broker_silent_since().unwrap_or(now);
         let SinkPhase::Draining { since, purge_at: purge_at @ None, .. } = &mut self.mode else { return };
-        if !is_switching || now < *since + DRAIN_WITHIN {
+        if !is_switching {
             return;
         }
-        if !has_silent_broker {
+        if oldest_response >= *since + DRAIN_WITHIN && !has_silent_broker {
             *purge_at = Some(now);
+            return;
+        }
+        if now < *since + ABANDON_AFTER {
             return;
         }
         self.mode = SinkPhase::Producing { not_before: None };
