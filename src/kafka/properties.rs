@@ -19,6 +19,8 @@ const AUTO_CREATE: &str = "allow.auto.create.topics";
 /// The batch size, unless a topic's limit is lower. A larger record is alone in its batch, so a rejection identifies
 /// it.
 const BATCH_SIZE: usize = 256_000;
+/// The batch size with a codec. It applies before compression, so such a batch takes about as long to send.
+const COMPRESSED_BATCH_SIZE: usize = 1_000_000;
 /// The default `batch.num.messages`.
 pub(super) const BATCH_RECORDS: usize = 10_000;
 /// The default `linger.ms`, which keeps the rows of a transaction together.
@@ -186,12 +188,10 @@ pub(super) fn request_bytes(settings: &Settings) -> usize {
 }
 
 pub(super) fn batch_size(settings: &Settings) -> usize {
-    settings
-        .kafka
-        .properties
-        .get("batch.size")
-        .and_then(|value| value.expose().trim().parse().ok())
-        .unwrap_or(BATCH_SIZE)
+    let properties = &settings.kafka.properties;
+    let configured = properties.get("batch.size").and_then(|value| value.expose().trim().parse().ok());
+    let has_codec = properties.get("compression.type").is_some_and(|codec| codec.expose() != "none");
+    configured.unwrap_or(if has_codec { COMPRESSED_BATCH_SIZE } else { BATCH_SIZE })
 }
 
 /// Returns how long a producer waits for more records before it sends a batch.
@@ -326,6 +326,13 @@ mod tests {
             assert_eq!(client.get(IN_FLIGHT), Some(&*requests.to_string()));
             assert_eq!(client.get("linger.ms"), Some(linger_ms));
         }
+    }
+
+    #[test]
+    fn a_codec_raises_only_the_default_batch_size() {
+        assert_eq!(batch_size(&settings_with(&[("compression.type", "none")])), 256_000);
+        assert_eq!(batch_size(&settings_with(&[("compression.codec", "lz4")])), 1_000_000);
+        assert_eq!(batch_size(&settings_with(&[("compression.type", "lz4"), ("batch.size", "16384")])), 16_384);
     }
 
     #[test]
