@@ -53,12 +53,13 @@ WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {selected}
 -- partition. pg_depend links all columns of a partition key to their table, including those in expressions. Hash keys
 -- are assumed never to change, as are the times and ids that every row has from the start. A range key counts as an id
 -- if it is generated, or if it is a bigint or a UUID without a default. Any other may be a status.
-'ancestors', ARRAY(
+'ancestors', array_remove(ARRAY(
+    -- The function also finds a parent that is newer than the statement's snapshot.
     SELECT (SELECT jsonb_build_object(
                 'oid', oid::int8, 'schema', (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), 'name', relname)
             FROM pg_class WHERE oid = above)
     FROM pg_partition_ancestors(c.oid) WITH ORDINALITY path (above, distance)
-    WHERE c.relispartition AND above <> c.oid ORDER BY distance DESC),
+    WHERE c.relispartition AND above <> c.oid ORDER BY distance DESC), NULL),
 'unlogged_partitions', coalesce(below.unlogged, '{}'),
 'foreign_partitions', coalesce(below.foreigners, '{}'),
 'default_partitions', ARRAY(
