@@ -195,6 +195,11 @@ impl ReceiptQueue {
         SettledRows { last_rows: take(&mut queued.last_rows), batches: queued.closed.clone() }
     }
 
+    /// Returns the number of receipts that are not committed yet.
+    pub(crate) fn count(&self) -> usize {
+        self.lock().count
+    }
+
     /// Waits until a full batch is ready to be written. This is cancel safe.
     pub async fn filled(&self) {
         self.0.1.notified().await;

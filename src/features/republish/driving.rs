@@ -73,9 +73,19 @@ impl<O: PublishObserver> Publisher<'_, O> {
     /// Commits the rows that are to be parked or listed, for a caller that retries no parked messages.
     pub(crate) async fn store_rows(&mut self, parking: &mut ParkingConnection<'_>) -> Result<(), PublishError> {
         while let Some(request) = self.poll_request() {
-            let answer = parking.answer(request).await?;
-            self.on_answer(answer, CurrentTables { outbox: self.outbox(), called: &|_| None }, Instant::now());
+            self.carry_out(request, parking).await?;
         }
+        Ok(())
+    }
+
+    /// Carries out one request for such a caller.
+    pub(crate) async fn carry_out(
+        &mut self,
+        request: ParkingRequest,
+        parking: &mut ParkingConnection<'_>,
+    ) -> Result<(), PublishError> {
+        let answer = parking.answer(request).await?;
+        self.on_answer(answer, CurrentTables { outbox: self.outbox(), called: &|_| None }, Instant::now());
         Ok(())
     }
 

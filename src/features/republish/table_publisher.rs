@@ -15,7 +15,7 @@ use crate::database::catalog;
 use crate::database::rows::due_rule::Standing;
 use crate::database::rows::reader::{TableReader, TableRow};
 use crate::database::state::receipts::{ReceiptQueue, ReceiptStore};
-use crate::features::evidence::last_row::{self, LastRowWatch};
+use crate::features::evidence::last_row::LastRowWatch;
 use crate::features::republish::PublishError;
 use crate::features::republish::driving::ParkingConnection;
 use crate::kafka::KafkaSink;
@@ -43,12 +43,14 @@ mod counts;
 mod first_pass;
 mod latency;
 mod progress;
+mod receipts;
 mod requests;
 mod source;
 
 pub(crate) use counts::RowCounts;
 use progress::report_progress;
 pub(crate) use progress::show_first_rows_wait;
+use receipts::ReceiptWriter;
 use source::TableMapping;
 pub(crate) use source::ValidatedTable;
 
@@ -213,11 +215,11 @@ impl<'a> TablePublisher<'a> {
             if self.defers_topics { PublisherMode::Recovery(self.origin) } else { PublisherMode::Table(self.origin) };
         let mut publisher = Publisher::new(&table.outbox, router, sink, mode, &mut tally, parking, Lsn::INVALID)
             .with_topic_gate(self.topic_gate.clone());
-        let mut queue = ReceiptQueue::default();
         if let Some((_, store, policies)) = &self.receipts {
             publisher = publisher.with_receipts(ReceiptIssuer::new(&table.outbox, store, policies.clone()));
-            queue = store.queue.clone();
         }
+        let receipt_target = self.receipts.as_ref().map(|(client, store, _)| (*client, store.clone()));
+        let mut receipts = ReceiptWriter::new(receipt_target, self.last_row.take());
         // All rows count as one transaction that never ends.
         publisher.begin(self.next_row.commit_lsn, SystemTime::now());
         let mut progress = interval_at(Instant::now() + PROGRESS_EVERY, PROGRESS_EVERY);
@@ -232,7 +234,12 @@ impl<'a> TablePublisher<'a> {
             if (only_parked_are_left || blocks_reading)
                 && let Some((client, store)) = &self.store
             {
-                publisher.store_rows(&mut ParkingConnection::new(client, store)).await?;
+                let mut parking = ParkingConnection::new(client, store);
+                while let Some(request) = publisher.poll_request() {
+                    // Receipts and parked rows may share a connection.
+                    receipts.end_write().await?;
+                    publisher.carry_out(request, &mut parking).await?;
+                }
             }
             if let Some(Telemetry { metrics, .. }) = recovering_relay {
                 if let Some(mut latencies) = publisher.observer_mut().latencies.take() {
@@ -249,25 +256,27 @@ impl<'a> TablePublisher<'a> {
                 }
                 // The messages that fit are stored first, so that the user has something to retry or discard.
                 if publisher.parking().uncommitted() == 0 {
-                    self.write_receipts().await?;
+                    receipts.finish().await?;
                     return Err(PublishError::ParkingFull(cause.clone()));
                 }
             }
             if reader.is_at_end() && !is_full && publisher.tracker().in_flight().0 == 0 {
-                self.write_receipts().await?;
+                self.last_row = receipts.finish().await?;
                 self.parking = publisher.into_parking();
                 self.tally = tally;
                 return Ok(());
             }
-            let open = publisher.can_send() && !is_full;
+            let open = publisher.can_send() && !is_full && !receipts.is_behind();
             let next_iteration = publisher.next_iteration(now);
             if open && reader.needs_fetch() {
                 reader.fetch().await.map_err(PublishError::read)?;
+                // Rows that have already arrived never suspend this task, and the receipts' connection has another one.
+                tokio::task::yield_now().await;
             }
             tokio::select! {
                 biased;
                 _ = progress.tick() => report_progress(&publisher, self.origin, self.telemetry),
-                () = queue.filled() => self.write_receipts().await?,
+                written = receipts.write_next() => written?,
                 // Deliveries free space in the window, so they take precedence over new rows.
                 () = publisher.sink_mut().woken() => {}
                 row = reader.row(), if open && !reader.is_at_end() => if let Some(row) = row.map_err(PublishError::read)? {
@@ -290,13 +299,6 @@ impl<'a> TablePublisher<'a> {
         let now_ms = Timestamp::now().as_millisecond() + catalog::clock_ahead_ms(client).await.unwrap_or(0);
         let now = SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms.unsigned_abs());
         source.layout.moment = Some(Moment::Read(now));
-    }
-
-    async fn write_receipts(&mut self) -> Result<(), QueryError> {
-        let Some((client, store, _)) = &self.receipts else { return Ok(()) };
-        let settled = store.queue.take_settled();
-        last_row::store(client, self.last_row.as_mut_slice(), &settled).await?;
-        store.write(client, settled).await
     }
 
     fn take_tally(&mut self, source: &mut ValidatedTable<'_>) -> RowCounts {
