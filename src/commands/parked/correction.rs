@@ -1,7 +1,11 @@
 //! Advises how to publish an event whose row has a wrong value. A retry cannot do that, because it uses the parked
 //! copy of the row.
 
-use crate::config::{AfterPublish, Settings};
+use std::collections::BTreeMap;
+
+use futures_util::future::try_join_all;
+
+use crate::config::{AfterPublish, Outbox, Settings};
 use crate::database::state::definition;
 use crate::failure::Fallible;
 use crate::message::outbox::{Field, Mapping};
@@ -20,10 +24,25 @@ fn outbox_row(message: ParkedDetails) -> Option<Row> {
     }
 }
 
-/// Returns no steps unless the message has the columns of its row.
-pub(super) async fn steps(
+/// Returns the steps for each of the messages, by its id. Their statements share the round trips.
+pub(super) async fn steps_by_id(
     session: &SqlSession,
     settings: &Settings,
+    slots: &[String],
+    messages: &[&ParkedMessageSummary],
+) -> Fallible<BTreeMap<i64, Vec<String>>> {
+    if messages.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+    let outbox = definition::apply(session, settings).await?;
+    let all_steps = try_join_all(messages.iter().map(|message| steps(session, &outbox, slots, message))).await?;
+    Ok(messages.iter().map(|message| message.id).zip(all_steps).collect())
+}
+
+/// Returns no steps unless the message has the columns of its row.
+async fn steps(
+    session: &SqlSession,
+    outbox: &Outbox,
     slots: &[String],
     message: &ParkedMessageSummary,
 ) -> Fallible<Vec<String>> {
@@ -33,7 +52,6 @@ pub(super) async fn steps(
     let relation = &row.relation;
     // Only a relay with several sources of events stores the name of the table.
     let is_named = !relation.name.is_empty();
-    let outbox = definition::apply(session, settings).await?;
     let table =
         if is_named { outbox.of_row(relation.oid, &relation.schema, &relation.name) } else { outbox.reference_table() };
     let is_logical_message = is_named && relation.oid == MESSAGES_OID;

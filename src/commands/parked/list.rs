@@ -62,17 +62,16 @@ pub(super) async fn print_text(
     if !topics.is_empty() {
         writeln!(out, "{WHERE_IDS_ARE}")?;
     }
-    let (commands, mut corrections) = (AdminCommands::new(settings), 0);
+    let commands = AdminCommands::new(settings);
+    let correctable = Vec::from_iter(found.iter().filter(|it| may_have_wrong_value(it)).take(CORRECTIONS_MAX));
+    let corrections = correction::steps_by_id(session, settings, slots, &correctable).await?;
     for message in &found {
         print_message(message, &commands, out)?;
         if is_overtaken(message) {
             writeln!(out, "{INDENT}later events overtake this message")?;
         }
-        if may_have_wrong_value(message) && corrections < CORRECTIONS_MAX {
-            corrections += 1;
-            for (step, number) in correction::steps(session, settings, slots, message).await?.iter().zip(1..) {
-                writeln!(out, "{INDENT}{number}. {}", printable::line(step))?;
-            }
+        for (step, number) in corrections.get(&message.id).into_iter().flatten().zip(1..) {
+            writeln!(out, "{INDENT}{number}. {}", printable::line(step))?;
         }
     }
     if found.is_empty() {
