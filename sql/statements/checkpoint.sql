@@ -2,6 +2,13 @@
 -- The version of schema walpost.
 SELECT max(version) FROM walpost.schema_version
 
+-- name: early_relays
+-- Lists the slots from which a relay from before 0.5.0 is streaming. Later ones note the epoch with the publication, and
+-- the earliest formats lack the column of the notes.
+SELECT slot_name FROM walpost.checkpoint c JOIN pg_replication_slots USING (slot_name)
+WHERE active AND state = 'streaming' AND to_jsonb(c) #> '{notes,publication,epoch}' IS NULL
+ORDER BY slot_name
+
 -- name: read
 -- $1 slot.
 SELECT (to_jsonb(c) || jsonb_build_object(

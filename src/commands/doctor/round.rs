@@ -32,6 +32,7 @@ pub(super) async fn run(
     if Schema::read(session).await? == Schema::Outdated {
         let skipped = CheckResult::skip("postgres", "the other Postgres checks need the current format");
         let mut checks = vec![rights::stored_state(&Schema::Outdated, None), skipped];
+        checks.extend(slot::before_upgrade(session).await);
         checks.extend(scheduled::before_upgrade(session, settings).await?);
         return Ok(checks.into());
     }

@@ -2,10 +2,11 @@
 //! retains.
 
 use super::{CheckResult, CheckSeverity};
-use crate::database::catalog::checkpoint::LastHolderState;
+use crate::database::catalog::checkpoint::{self, LastHolderState};
 use crate::database::catalog::history::{ResumeFacts, ResumeVerdict, judge};
 use crate::database::catalog::server::ServerFacts;
 use crate::database::catalog::slot::{OpenTransaction, SlotFacts, WalStatus};
+use crate::postgres::Client;
 use crate::units::{human_bytes, human_estimate};
 
 /// Retaining more WAL than this causes a warning, even if the server has a limit.
@@ -16,6 +17,19 @@ const LEFT_SHARE: u64 = 5;
 const IDLE_SECONDS: f64 = 600.0;
 /// A `catalog_xmin` that is older than this many transactions causes a warning.
 const XMIN_AGE: i64 = 50_000_000;
+
+/// Finds the relays that `walpost setup` would stop. A role that may not read the checkpoints finds none.
+pub(super) async fn before_upgrade(client: &Client) -> Vec<CheckResult> {
+    let early_relay = |slot: String| {
+        CheckResult::fail(
+            "slot.release",
+            format!("a relay from before 0.5.0 is streaming from the slot {slot}"),
+            "that relay would pause when `walpost setup` changes its publication, and a recovery would then be needed",
+            "stop that relay before you run `walpost setup`",
+        )
+    };
+    checkpoint::early_relays(client).await.unwrap_or_default().into_iter().map(early_relay).collect()
+}
 
 /// Returns the checks of the slot. `open` contains the open transactions, oldest first.
 pub(crate) fn checks(

@@ -95,6 +95,11 @@ async fn known_version(client: &Client) -> Result<i32, QueryError> {
     }
 }
 
+/// Returns the slots from which a relay from before 0.5.0 is streaming. This works with every format.
+pub(crate) async fn early_relays(client: &Client) -> Result<Vec<String>, QueryError> {
+    query::checkpoint(client, "read").all(statement!(checkpoint, early_relays), &[]).await
+}
+
 /// Returns the checkpoint of a slot, or `None` if it has none yet.
 pub async fn read(client: &Client, slot: &str) -> Result<Option<Checkpoint>, QueryError> {
     Ok(read_with_version(client, slot).await?.1)

@@ -63,7 +63,7 @@ fn this_release_takes_over_from_each_earlier_one() {
 fn take_over(previous: &Path) {
     let is_since = |commit| releases_since(commit).iter().any(|release| release == previous);
     let waits_for_earlier_rows = is_since("1f42372");
-    // The changelog tells users to stop a relay from before 0.5.0, which pauses if its publication gets a second table.
+    // `doctor` tells users to stop a relay from before 0.5.0, which pauses if its publication gets a second table.
     let runs_beside_setup = is_since("3dc2f11");
     let postgres = Postgres::start_major(MAJOR);
     for (has_uuid, setup) in
@@ -97,6 +97,8 @@ fn take_over(previous: &Path) {
         let new = outbox.set("AFTER_PUBLISH", "mark").walpost("run").spawn();
         new.wait_log("has an earlier format", seconds(40));
         assert!(!new.readyz().0, "a rolling update must halt");
+        let report = outbox.walpost("doctor").output(seconds(60));
+        assert_eq!(report.stdout.contains("from before 0.5.0"), !runs_beside_setup, "{}", report.stdout);
         let old = if runs_beside_setup {
             Some(old)
         } else {
