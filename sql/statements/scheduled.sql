@@ -70,6 +70,13 @@ FROM walpost.release_scheduled($1::oid::regclass, $2::text::name)
 WHERE $3::text IS NULL
    OR EXISTS (SELECT FROM pg_get_replication_slots() WHERE slot_name = $3::text AND active)
 
+-- name: next_due
+-- Returns the seconds until the first untried row is due, among those from $1 seconds ago to $2 seconds from now.
+SELECT date_part('epoch', available_at - clock_timestamp()) FROM outbox_messages_scheduled
+WHERE release_retry_at IS NULL
+  AND available_at BETWEEN now() - make_interval(secs => $1::float8) AND now() + make_interval(secs => $2::float8)
+ORDER BY available_at LIMIT 1
+
 -- name: has_function
 SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'release_scheduled' AND pronamespace = to_regnamespace('walpost'))
 

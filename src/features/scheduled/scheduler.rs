@@ -219,6 +219,10 @@ impl ReleaseTask {
                 Ok(batch) => {
                     problems.extend(batch.leaves_late_row().then(|| late_row(&table.name, "that table")));
                     was_full = batch.was_full;
+                    // A failure is not reported, because it also affects the next release.
+                    if !was_full && let Ok(next_in) = table.next_due_in(session, began, pause).await {
+                        pause = next_in.clamp(BATCH_PAUSE, pause);
+                    }
                 }
                 Err(error) => problems.push(table.failed_release(session, &error).await),
             }

@@ -1,6 +1,9 @@
 //! Releases and inspects the rows of a [`ScheduledTable`].
 
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::{
     COUNTED_MAX, LATE_SECONDS, LateRows, ReleaseAccess, WAITING_COUNTED_MAX, cannot_release, failed_release,
@@ -19,6 +22,9 @@ use crate::sql::fill;
 use crate::status::ScheduledStatus;
 
 pub(crate) const REINSTALL: &str = "run `walpost setup --install scheduled` as the owner";
+/// The settings for reading the earliest rows. Without statistics, Postgres would sort the whole table.
+const IN_DUE_ORDER: &str =
+    "SET LOCAL lock_timeout = '500ms'; SET LOCAL row_security = off; SET LOCAL enable_sort = off";
 
 /// The result of one call of `walpost.release_scheduled()`.
 #[derive(Debug, Default)]
@@ -53,6 +59,20 @@ impl ScheduledTable {
         Ok(Batch { released, overdue_seconds, was_full })
     }
 
+    /// Returns the time until a row is due that a release has left, or `limit` if that is shorter. The release `began`
+    /// at this time.
+    pub(crate) async fn next_due_in(
+        &self,
+        client: &Client,
+        began: Instant,
+        limit: Duration,
+    ) -> Result<Duration, QueryError> {
+        let statement = fill(statement!(scheduled, next_due), &[("outbox_messages_scheduled", &self.name)]);
+        let params: Params<'_> = &[&began.elapsed().as_secs_f64(), &limit.as_secs_f64()];
+        let found: Vec<f64> = query::read(client, &self.name).all_with(IN_DUE_ORDER, &statement, params).await?;
+        Ok(found.first().map_or(limit, |seconds| Duration::from_secs_f64(seconds.max(0.0))))
+    }
+
     /// Describes a failure of [`ScheduledTable::release`].
     pub(crate) async fn failed_release(&self, client: &Client, error: &QueryError) -> Diagnosis {
         match self.lost_columns() {
@@ -84,11 +104,9 @@ impl ScheduledTable {
     }
 
     pub(crate) async fn count(&self, client: &Client) -> Result<ScheduledStatus, QueryError> {
-        // Without statistics, Postgres would sort the whole table.
-        let settings = "SET LOCAL lock_timeout = '500ms'; SET LOCAL row_security = off; SET LOCAL enable_sort = off";
         let statement = fill(statement!(scheduled, waiting_rows), &[("outbox_messages_scheduled", &self.name)]);
         let (count, next_at): (i64, _) =
-            query::read(client, &self.name).one_with(settings, &statement, &[&WAITING_COUNTED_MAX]).await?;
+            query::read(client, &self.name).one_with(IN_DUE_ORDER, &statement, &[&WAITING_COUNTED_MAX]).await?;
         Ok(ScheduledStatus { events: count.unsigned_abs(), is_lower_bound: count >= WAITING_COUNTED_MAX, next_at })
     }
 
