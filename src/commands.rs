@@ -36,6 +36,7 @@ mod version;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cli::{Command, ParsedArguments};
 pub use console::Console;
@@ -53,6 +54,9 @@ const QUIET_LOG: &str = "warn,walpost::commands::hand_back=info,walpost::command
     walpost::features::recovery::execute=warn,walpost::features::recovery::progress=warn,\
     walpost::features::republish::table_publisher=info";
 
+/// A thread for blocking work ends when it has been idle for this long, because it holds about 300 kB of memory.
+const IDLE_THREAD_LIFE: Duration = Duration::from_millis(100);
+
 /// Runs the command, prints its error if it fails, and returns the exit code.
 pub fn execute(cli: &ParsedArguments) -> u8 {
     let repeated_file = cli.settings.config.as_deref().filter(|_| cli.prints_prose());
@@ -65,7 +69,8 @@ pub fn execute(cli: &ParsedArguments) -> u8 {
     let mut answers = io::BufReader::new(io::stdin());
     let mut console = Console { out: &mut out, answers: io::stdin().is_terminal().then_some(&mut answers) };
     // The runtime has one thread, because waking another thread costs more than processing a row.
-    let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let result = match builder.enable_all().thread_keep_alive(IDLE_THREAD_LIFE).build() {
         // The runtime is never dropped, because that would wait for blocking tasks such as a DNS lookup that hangs.
         Ok(runtime) => std::mem::ManuallyDrop::new(runtime).block_on(dispatch(cli, &mut console)),
         Err(error) => Err(Failure::thread(error).with_kind(FailureKind::Temporary)),

@@ -92,7 +92,9 @@ fn offset_ranges(
     within: Duration,
 ) -> Vec<PartitionRange> {
     let fetch = |which| offsets::fetch(client, partitions, which, Instant::now() + timeout);
-    let (starts, ends) = (fetch(Offset::Beginning), fetch(Offset::End));
+    let ends = fetch(Offset::End);
+    let has_never_had_records = ends.values().all(|end| matches!(end, Ok(0)));
+    let starts = if has_never_had_records { ends.clone() } else { fetch(Offset::Beginning) };
     let until = Instant::now() + within;
     let range = |partition @ &(topic, number): &(&str, i32)| {
         let (start, end) = match (&starts[partition], &ends[partition]) {
