@@ -39,7 +39,8 @@ pub fn run(binaries: &Binaries, args: &IncidentArgs) -> Result<(), Box<dyn Error
     let builder = Kafka::builder().brokers(3).heap("1g").jvm(JvmProfile::Lasting);
     let kafka = builder.property("auto.create.topics.enable=false").start();
     eprintln!("bench: warming up the brokers");
-    measure(&kafka, binaries, Incident::Analyze, Peer::Walpost);
+    // A surge also runs the brokers' code for new topics, whose compilation would otherwise delay the first peer.
+    measure(&kafka, binaries, Incident::Surge, Peer::Walpost);
     let incidents = if args.only.is_empty() { Incident::value_variants() } else { &args.only };
     let mut rows = Vec::new();
     let mut misses = 0;
@@ -81,13 +82,13 @@ fn measure(kafka: &Kafka, binaries: &Binaries, incident: Incident, peer: Peer) -
 fn meets_goal(incident: Incident, own: &Outcome, poller: &Outcome) -> bool {
     let step_s = own.step.as_ref().map_or(f64::INFINITY, |step| step.seconds);
     let (delay_s, duplicates) = match incident {
-        Incident::Surge if step_s > SWITCH_WITHIN_S => return false,
+        _ if incident.is_surge() && step_s > SWITCH_WITHIN_S => return false,
         Incident::ImportOn16
         | Incident::ImportOn17
         | Incident::Midnight
         | Incident::Analyze
         | Incident::MissingTopic => (poller.tally.longest_delay_s + 2.0, 0),
-        Incident::Surge => (poller.tally.longest_delay_s, 0),
+        Incident::Surge | Incident::SurgeAfterRestart => (poller.tally.longest_delay_s, 0),
         Incident::FrozenBroker => (step_s + 10.0, 0),
         Incident::MistypedEvent | Incident::Replay | Incident::RollingDeploy => (3.0, 0),
         Incident::Failover => (poller.tally.longest_delay_s + 10.0, 5 * EVENTS_PER_SECOND),

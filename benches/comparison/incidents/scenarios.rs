@@ -22,6 +22,7 @@ pub enum Incident {
     Failover,
     FrozenBroker,
     Surge,
+    SurgeAfterRestart,
 }
 
 /// A step within an incident whose duration is reported.
@@ -44,7 +45,12 @@ impl Incident {
             Incident::Failover => "A failover beside a job of one minute",
             Incident::FrozenBroker => "A broker freezes",
             Incident::Surge => "A surge to 5,000 events per second on 240 more partitions",
+            Incident::SurgeAfterRestart => "The same surge after a restart",
         }
+    }
+
+    pub fn is_surge(self) -> bool {
+        matches!(self, Incident::Surge | Incident::SurgeAfterRestart)
     }
 
     pub fn events_per_second(self) -> u64 {
@@ -63,6 +69,10 @@ impl Incident {
             Incident::Failover => failover(stage),
             Incident::FrozenBroker => return Some(Step { name: "election", seconds: freeze_broker(stage) }),
             Incident::Surge => return surge(stage),
+            Incident::SurgeAfterRestart => {
+                stage.restart();
+                return surge(stage);
+            }
         }
         None
     }
@@ -164,6 +174,7 @@ fn surge(stage: &mut Stage<'_>) -> Option<Step> {
         stage.create_topic(aggregate_type);
     }
     stage.timed_topics = stage.topics.len();
+    stage.measure_after_pause();
     let (sql, began) = (stage.sql(), Instant::now());
     let mut switch = None;
     for (commit, aggregate_type) in (0..20 * COMMITS_PER_SECOND).zip(types.iter().cycle()) {

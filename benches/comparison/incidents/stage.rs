@@ -136,6 +136,18 @@ impl<'a> Stage<'a> {
         }
     }
 
+    /// Replaces the only relay with a new process.
+    pub fn restart(&mut self) {
+        self.replicas.pop().expect("a relay").stop();
+        self.add_replica();
+    }
+
+    /// Lets the servers finish what the preparation of an incident has begun. Earlier events no longer count for the delay.
+    pub fn measure_after_pause(&mut self) {
+        pace(Instant::now() + seconds(WARM_UP_S));
+        self.began_s = now_s();
+    }
+
     /// In a real deployment, the slot has long passed the transactions that created the outbox.
     fn warm_up(&self) {
         let sql = self.sql();
