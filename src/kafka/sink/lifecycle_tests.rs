@@ -216,7 +216,13 @@ async fn a_switch_does_not_wait_until_librdkafka_has_sent_a_request_for_each_par
     let mut fixture = Fixture::new();
     fixture.client.cluster().is_slow = true;
     fixture.run_steps(1, 240, 1).await;
-    fixture.run_steps(PARTITIONS - 2, 0, 1).await;
+    while fixture.sink.waiting().is_none() {
+        assert!(fixture.delivered < 240, "no switch begins");
+        fixture.run_steps(1, 0, 1).await;
+    }
+    let queued = BTreeSet::from_iter(fixture.client.cluster().queued.iter().map(|it| it.2.partition_hash % PARTITIONS));
+    assert!(queued.len() > 10, "librdkafka needs a step for each of {queued:?}");
+    fixture.run_steps(10, 0, 1).await;
     assert!(fixture.sink.is_direct());
     assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (240, vec!["switch"]));
 }

@@ -150,6 +150,10 @@ impl Turns {
         partition.leader = broker.or(partition.leader);
         let turn = partition.turn.as_mut()?;
         partition.acknowledged_at = Some(now);
+        // A turn that began without a known leader also shows that the broker responds.
+        if turn.broker != partition.leader {
+            self.connections.entry(partition.leader).or_default().acknowledged_at = Some(now);
+        }
         let connection = self.connections.entry(turn.broker).or_default();
         connection.acknowledged_at = Some(now);
         turn.in_flight -= 1;

@@ -24,7 +24,7 @@ pub(crate) struct ConnectionPartitions {
     /// The partitions that wait for a turn, with the tickets of their oldest records. An entry is out of date if that
     /// record has moved to another queue. The sink then wakes the partition needlessly, once.
     waiting: BTreeSet<(usize, PartitionId)>,
-    /// The time of the latest acknowledgement for one of the busy partitions.
+    /// The time of the latest acknowledgement from the broker, or for one of the busy partitions.
     pub acknowledged_at: Option<Instant>,
 }
 
