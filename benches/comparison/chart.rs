@@ -12,8 +12,8 @@ const PEERS: [Peer; 5] = [Peer::Walpost, Peer::PollingNotify, Peer::Polling, Pee
 /// Returns the load of each panel, its figure and its title. The writers' own CPU time is left out, because it varies more
 /// between runs than between relays.
 fn panels() -> [(Spec, &'static str, &'static str); 4] {
-    let [_, _, volume] = plan::volumes();
-    let backlog = plan::replicated_backlog(u64::MAX, BACKLOG_PARTITIONS[1]);
+    let [volume, ..] = plan::volumes();
+    let backlog = plan::replicated_backlog(u64::MAX, BACKLOG_PARTITIONS[0]);
     let business = plan::business_load(EVENT_IN_EVERY[0], 0);
     [
         (volume, "p50_ms", "Median latency at 5,000 events/s, ms"),
