@@ -113,6 +113,12 @@ impl BrokerWatch {
         matches!(self.cluster, Some(Ok(_)))
     }
 
+    /// Returns the number of brokers that the cluster has listed, or zero if it has not responded.
+    pub(crate) fn count(&self) -> usize {
+        let Some(Ok(cluster)) = &self.cluster else { return 0 };
+        cluster.brokers
+    }
+
     /// Returns the latest connection error, or else what can be concluded without one. The result has a remedy only if
     /// the cause is known.
     pub(crate) fn problem(&self, advice: &ConnectionDiagnoser) -> Option<Diagnosis> {

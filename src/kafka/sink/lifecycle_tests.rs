@@ -10,7 +10,7 @@ use super::component_tests::{CLUSTER, record};
 use super::*;
 use crate::config::{ProducerKind, Secret};
 use crate::kafka::client::RecordProducer;
-use crate::kafka::metadata::{TopicHealthReport, TopicInfo};
+use crate::kafka::metadata::{ClusterIdentity, TopicHealthReport, TopicInfo};
 use crate::kafka::properties::ProducerFailureMode;
 use crate::kafka::reading::read_back::TailRequest;
 
@@ -158,6 +158,21 @@ impl Fixture {
         Fixture { client, sink, sent: 0, delivered: 0 }
     }
 
+    /// Returns a sink whose switch has just begun, while librdkafka has the first records of many partitions.
+    async fn switching_among_first_records() -> Fixture {
+        let mut fixture = Fixture::new();
+        fixture.client.cluster().is_slow = true;
+        fixture.run_steps(1, 240, 1).await;
+        while fixture.sink.waiting().is_none() {
+            assert!(fixture.delivered < 240, "no switch begins");
+            fixture.run_steps(1, 0, 1).await;
+        }
+        let partition_of = |(_, _, record): &(u32, usize, Record)| record.partition_hash % PARTITIONS;
+        let queued = BTreeSet::from_iter(fixture.client.cluster().queued.iter().map(partition_of));
+        assert!(queued.len() > 10, "librdkafka needs a step for each of {queued:?}");
+        fixture
+    }
+
     /// Offers records of this size, and returns how many are delivered.
     async fn run(&mut self, seconds: u32, records_per_step: usize, bytes: usize) -> usize {
         self.run_steps(seconds * 50, records_per_step, bytes).await
@@ -213,18 +228,24 @@ async fn a_quiet_sink_keeps_librdkafka_and_one_whose_records_queue_switches_with
 
 #[tokio::test(start_paused = true)]
 async fn a_switch_does_not_wait_until_librdkafka_has_sent_a_request_for_each_partition() {
-    let mut fixture = Fixture::new();
-    fixture.client.cluster().is_slow = true;
-    fixture.run_steps(1, 240, 1).await;
-    while fixture.sink.waiting().is_none() {
-        assert!(fixture.delivered < 240, "no switch begins");
-        fixture.run_steps(1, 0, 1).await;
-    }
-    let queued = BTreeSet::from_iter(fixture.client.cluster().queued.iter().map(|it| it.2.partition_hash % PARTITIONS));
-    assert!(queued.len() > 10, "librdkafka needs a step for each of {queued:?}");
+    let mut fixture = Fixture::switching_among_first_records().await;
     fixture.run_steps(10, 0, 1).await;
     assert!(fixture.sink.is_direct());
     assert_eq!((fixture.delivered, fixture.sink.take_rebuilds()), (240, vec!["switch"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_switch_can_be_abandoned_while_a_first_record_may_wait_for_a_broker_that_has_never_responded() {
+    let mut fixture = Fixture::switching_among_first_records().await;
+    let cluster = ClusterIdentity { id: CLUSTER.to_owned(), brokers: 2 };
+    fixture.sink.brokers.on_cluster(Ok(cluster), Instant::now());
+    fixture.run_steps(10, 0, 1).await;
+    fixture.client.cluster().is_frozen = true;
+    fixture.run(2, 0, 1).await;
+    assert!(fixture.sink.waiting().is_none() && !fixture.sink.is_direct(), "other brokers' partitions would continue");
+    fixture.client.cluster().is_frozen = false;
+    fixture.run(5, 0, 1).await;
+    assert_eq!((fixture.delivered, fixture.client.cluster().used.len()), (240, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -89,12 +89,13 @@ impl KafkaSink {
     fn limit_switch(&mut self, now: Instant) {
         let is_switching = self.producers.choice.is_direct() && !self.producers.is_direct;
         let has_silent_broker = self.has_silent_broker(now);
-        let oldest_response = self.producers.turns.broker_silent_since().unwrap_or(now);
+        let brokers = self.brokers.count();
         let SinkPhase::Draining { since, purge_at: purge_at @ None, .. } = &mut self.mode else { return };
-        if !is_switching {
+        let drain_ends_at = *since + DRAIN_WITHIN;
+        if !is_switching || now < drain_ends_at {
             return;
         }
-        if oldest_response >= *since + DRAIN_WITHIN && !has_silent_broker {
+        if !has_silent_broker && self.producers.turns.have_brokers_responded_since(drain_ends_at, brokers) {
             *purge_at = Some(now);
             return;
         }

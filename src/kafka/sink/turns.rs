@@ -179,6 +179,18 @@ impl Turns {
     pub(crate) fn broker_silent_since(&self) -> Option<Instant> {
         self.connections.values().filter_map(ConnectionPartitions::silent_since).min()
     }
+
+    /// Returns whether each broker that may have records in flight has acknowledged one since `time`. While the leader of
+    /// a busy partition is unknown, it may be any of the cluster's `brokers`.
+    pub(crate) fn have_brokers_responded_since(&self, time: Instant, brokers: usize) -> bool {
+        let has_unknown_leader = self.connections.get(&None).is_some_and(ConnectionPartitions::is_busy);
+        let known = self.connections.iter().filter(|(broker, _)| broker.is_some());
+        let responding = known.filter(|(_, connection)| connection.acknowledged_at.is_some_and(|at| at >= time));
+        if has_unknown_leader && responding.count() < brokers {
+            return false;
+        }
+        self.broker_silent_since().is_none_or(|since| since >= time)
+    }
 }
 
 fn state_of(partitions: &mut Vec<Vec<PartitionState>>, (topic, partition): PartitionId) -> &mut PartitionState {

@@ -40,6 +40,10 @@ impl ConnectionPartitions {
         Some(self.acknowledged_at.map_or(busy_since, |at| at.max(busy_since)))
     }
 
+    pub(crate) fn is_busy(&self) -> bool {
+        !self.busy.is_empty()
+    }
+
     pub(crate) fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
