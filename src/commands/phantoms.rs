@@ -178,14 +178,7 @@ impl Phantom {
 
 fn print_json(reports: &[FailoverReport], out: &mut dyn Write) -> io::Result<()> {
     let text = json_text(&std::collections::BTreeMap::from([("failovers", reports)]))?;
-    // JSON allows these control characters in strings, but a terminal may act on them.
-    let is_unescaped = |character: char| ('\u{7f}'..='\u{9f}').contains(&character);
-    let mut controls = text.chars().filter(|character| is_unescaped(*character));
-    for part in text.split(is_unescaped) {
-        let escape = controls.next().map(|control| format!("\\u{:04x}", u32::from(control)));
-        write!(out, "{part}{}", escape.as_deref().unwrap_or("\n"))?;
-    }
-    Ok(())
+    writeln!(out, "{text}")
 }
 
 fn print_text(reports: &[FailoverReport], out: &mut dyn Write) -> io::Result<()> {

@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use futures_util::future::LocalBoxFuture;
 
 use super::RunArgs;
+use crate::commands::console::LineEditor;
 use crate::commands::setup::{RelayLacksTableError, Setup, SetupArgs};
 use crate::config::{Outbox, Settings};
 use crate::database::catalog::history::ResumeVerdict;
@@ -104,7 +105,7 @@ impl Preparation {
             return Ok(Schema::read(client).await?.require_usable_or_missing()?);
         }
         let args = &SetupArgs { at_start: true, ..SetupArgs::default() };
-        Setup { client, args, out: &mut WriteToLogAdapter::default() }.upgrade_schema(&self.settings).await
+        Setup { client, args, out: &mut setup_log() }.upgrade_schema(&self.settings).await
     }
 
     async fn prepare_ordinary(
@@ -230,7 +231,7 @@ impl Preparation {
 
     async fn set_up(&mut self, client: &SqlSession) -> Fallible {
         let args = &SetupArgs { at_start: true, ..SetupArgs::default() };
-        let result = Setup { client, args, out: &mut WriteToLogAdapter::default() }.run(&self.settings).await;
+        let result = Setup { client, args, out: &mut setup_log() }.run(&self.settings).await;
         // The relay's own startup checks report these problems in more detail.
         let is_reported =
             |error: &Failure| error.kind() == FailureKind::Decision || error.cause::<SlotInUseError>().is_some();
@@ -386,26 +387,12 @@ fn blocked(error: Failure, slot: &str) -> StartBlocked {
     }
 }
 
-/// A writer that logs each line as soon as it is complete, so that a step is visible while it waits.
-#[derive(Default)]
-struct WriteToLogAdapter {
-    partial_line: Vec<u8>,
-}
-
-impl Write for WriteToLogAdapter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.partial_line.extend_from_slice(bytes);
-        while let Some(end) = self.partial_line.iter().position(|&byte| byte == b'\n') {
-            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
-            let line = String::from_utf8_lossy(&line);
-            if !line.trim().is_empty() {
-                tracing::info!("setup: {}", line.trim_end());
-            }
+/// Returns a writer that logs each line as soon as it is complete, so that a step is visible while it waits.
+fn setup_log() -> impl Write {
+    LineEditor::new(io::sink(), |line: &str| {
+        if !line.trim().is_empty() {
+            tracing::info!("setup: {}", line.trim_end());
         }
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+        String::new()
+    })
 }
