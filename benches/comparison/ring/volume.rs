@@ -52,7 +52,9 @@ pub(super) fn measure(binaries: &Binaries, args: &RingArgs) -> Outcome {
     let log = database.postgres.log();
     // Postgres also logs a wait for the extension of a file, which is no lock of walpost.
     let lock_waits = log.lines().filter(|line| line.contains("still waiting for") && !line.contains("extension of"));
-    let postponed = log.matches("canceling statement due to lock timeout").count();
+    // The relay first asks for the lock with NOWAIT, and waits for it only after a short count of the partition.
+    let refusals = ["could not obtain lock on relation", "canceling statement due to lock timeout"];
+    let postponed: usize = refusals.iter().map(|refusal| log.matches(refusal).count()).sum();
     let rate = events as f64 / written.duration_s;
     let smallest = course.partition_rows.iter().min().copied().unwrap_or_default();
     let peak_percent = 100.0 * course.peak_rows as f64 / (rate * age_s as f64);
