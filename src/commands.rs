@@ -169,8 +169,9 @@ fn has_file(cli: &ParsedArguments) -> bool {
 /// the settings that the relay has stored.
 fn unread_file(cli: &ParsedArguments) -> Option<String> {
     const FILE: &str = "walpost.toml";
-    use Command::{Backfill, Doctor, Run, Setup, Tail, TakeOver};
-    let needs_settings = matches!(cli.command, Run(_) | Setup(_) | Doctor(_) | Tail(_) | Backfill(_) | TakeOver(_));
+    use Command::{Backfill, Config, Doctor, Run, Setup, Tail, TakeOver};
+    let needs_settings =
+        matches!(cli.command, Run(_) | Setup(_) | Doctor(_) | Tail(_) | Backfill(_) | TakeOver(_) | Config(_));
     (needs_settings && !has_file(cli) && Path::new(FILE).is_file())
         .then(|| format!("./{FILE} exists, but is not read; to use it, pass -c {FILE} or set WALPOST_CONFIG"))
 }

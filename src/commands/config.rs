@@ -4,6 +4,7 @@ use std::io::Write;
 
 use crate::commands::cli::{self, ParsedArguments};
 use crate::commands::import::ImportArgs;
+use crate::commands::unread_file;
 use crate::config::kafka::PROPERTIES;
 use crate::config::{
     ConfigErrors, Environment, LoadedConfig, OnPoison, Outbox, Problem, reference, schema, show, template,
@@ -61,6 +62,9 @@ pub(crate) fn run(
     let text = match *command {
         ConfigCommand::Check { json } => return check(cli, json, environment, out),
         ConfigCommand::Show { json } => {
+            if let Some(warning) = unread_file(cli) {
+                writeln!(err, "warning: {warning}")?;
+            }
             let loaded = cli::load(cli, environment).map_err(|errors| report(&errors, err))?;
             for warning in &loaded.warnings {
                 writeln!(err, "warning: {warning}")?;
@@ -83,13 +87,14 @@ pub(super) fn report(errors: &ConfigErrors, err: &mut dyn Write) -> Failure {
 }
 
 fn check(cli: &ParsedArguments, json: bool, environment: &Environment, out: &mut dyn Write) -> Fallible {
-    let (warnings, errors) = match load(cli, environment) {
+    let (mut warnings, errors) = match load(cli, environment) {
         Ok(loaded) => {
             let problems = component_problems(&loaded);
             (loaded.warnings, (!problems.is_empty()).then_some(ConfigErrors { problems }))
         }
         Err(errors) => (Vec::new(), Some(errors)),
     };
+    warnings.extend(unread_file(cli));
     if json {
         writeln!(out, "{:#}", check_json(&warnings, errors.as_ref()))?;
     } else {

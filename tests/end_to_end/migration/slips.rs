@@ -36,6 +36,12 @@ fn a_relay_without_the_file_of_the_backfill_says_so() {
     let refused = bare.slot(&outbox.name).installed_at(folder.join("walpost")).output(seconds(60));
     let missing = ["settings of the backfill are missing", "./walpost.toml exists, but is not read"];
     assert!(refused.code == 78 && missing.iter().all(|text| refused.stderr.contains(text)), "{refused:?}");
+    let warns = |arguments| {
+        let output = in_folder(arguments).succeeds(seconds(30));
+        (output.stdout + &output.stderr).contains("./walpost.toml exists, but is not read")
+    };
+    assert!(warns("config check") && warns("config check --json") && warns("config show"));
+    assert!(!warns("config check -c walpost.toml"));
 
     let relay = in_folder("run").env("WALPOST_HEADERS_ID", "id").spawn();
     let changed = warning(&relay, "settings_changed");
