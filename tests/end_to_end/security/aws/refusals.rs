@@ -52,7 +52,13 @@ fn temporary_refusals_are_not_blamed_on_the_policy_and_lose_nothing() {
     let load = workload.start();
     relay.wait_log("Too many connects", seconds(40));
     *refusal.lock().expect("no panic") = None;
-    relay.wait_log("Cannot change principals", seconds(60));
+    // Only librdkafka logs in again on the same connection. The direct producer opens a new one before a session ends.
+    if Producer::of_test() == Producer::Direct {
+        relay.wait_streaming();
+        hold(seconds(16), "the relay stays ready during two sessions", || relay.readyz().0);
+    } else {
+        relay.wait_log("Cannot change principals", seconds(60));
+    }
     relay.wait_published(relay.published() + 100, seconds(40));
     let expected = load.stop();
     kafka.wait_arrived(&workload, &expected, seconds(40));
