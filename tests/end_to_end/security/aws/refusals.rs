@@ -40,6 +40,8 @@ fn temporary_refusals_are_not_blamed_on_the_policy_and_lose_nothing() {
             .env("WALPOST_BROKERS", kafka.secure_bootstrap())
             .env_path("WALPOST_KAFKA_SSL_CA_LOCATION", &authority.path)
             .env("WALPOST_KAFKA_AWS_IAM", "true")
+            // The direct producer never logs in again on the same connection, so its principal cannot change.
+            .env("WALPOST_KAFKA_PRODUCER", "librdkafka")
     };
     for (text, explanation) in [("Session too short", "about to expire"), ("Too many connects", "reconnect.backoff")] {
         *refusal.lock().expect("no panic") = Some(text);
@@ -52,13 +54,7 @@ fn temporary_refusals_are_not_blamed_on_the_policy_and_lose_nothing() {
     let load = workload.start();
     relay.wait_log("Too many connects", seconds(40));
     *refusal.lock().expect("no panic") = None;
-    // Only librdkafka logs in again on the same connection. The direct producer opens a new one before a session ends.
-    if Producer::of_test() == Producer::Direct {
-        relay.wait_streaming();
-        hold(seconds(16), "the relay stays ready during two sessions", || relay.readyz().0);
-    } else {
-        relay.wait_log("Cannot change principals", seconds(60));
-    }
+    relay.wait_log("Cannot change principals", seconds(60));
     relay.wait_published(relay.published() + 100, seconds(40));
     let expected = load.stop();
     kafka.wait_arrived(&workload, &expected, seconds(40));
